@@ -309,8 +309,11 @@ class SetUsers:
 
 Command: TypeAlias = Change | OpenSession | InSession | Configure | SetUsers
 
-_BYTES, _MAYBE_BYTES = (bytes,), (bytes, NoneType)
-_NUMBER, _MAYBE_NUMBER, _FLAG = (int,), (int, NoneType), (bool,)
+_BYTES = (bytes,)
+_MAYBE_BYTES = (bytes, NoneType)
+_NUMBER = (int,)
+_MAYBE_NUMBER = (int, NoneType)
+_FLAG = (bool,)
 _OPERATIONS = (Put, Delete, Range, Transaction)
 _FIELDS: dict[int, tuple[type[Any], tuple[Any, ...]]] = {
     1: (Put, (_BYTES, _MAYBE_BYTES, _MAYBE_NUMBER, _MAYBE_NUMBER, _FLAG)),
@@ -536,7 +539,8 @@ class _Ranges:
                 stop = bisect_right(self._starts, end)
                 joined_start = min([start, *self._starts[first:stop][:1]])
                 joined_end = max([end, *self._ends[first:stop][-1:]])
-                self._starts[first:stop], self._ends[first:stop] = [joined_start], [joined_end]
+                self._starts[first:stop] = [joined_start]
+                self._ends[first:stop] = [joined_end]
 
     def __contains__(self, key: bytes) -> bool:
         position = bisect_right(self._starts, key)
@@ -579,7 +583,8 @@ def plain_puts(commands: Sequence[bytes]) -> PlainPuts:
         # If all commands have the same size and differ only in their keys and values, then one
         # `struct.unpack` splits them all.
         key_size, value_size = map(len, first)
-        key_at, value_at = 3 if key_size < 24 else 4, size - value_size
+        key_at = 3 if key_size < 24 else 4
+        value_at = size - value_size
         key_end = key_at + key_size
         joined = b"".join(commands)
         if all(
@@ -614,20 +619,25 @@ def _plain_put(command: bytes) -> tuple[bytes, bytes] | None:
     try:
         head = command[2]
         if 0x40 <= head < 0x58:
-            key_at, size = 3, head - 0x40
+            key_at = 3
+            size = head - 0x40
         elif head == 0x58 and command[3] >= 24:
-            key_at, size = 4, command[3]
+            key_at = 4
+            size = command[3]
         else:
             return None
 
         key_end = key_at + size
         head = command[key_end]
         if 0x40 <= head < 0x58:
-            value_at, size = key_end + 1, head - 0x40
+            value_at = key_end + 1
+            size = head - 0x40
         elif head == 0x58 and command[key_end + 1] >= 24:
-            value_at, size = key_end + 2, command[key_end + 1]
+            value_at = key_end + 2
+            size = command[key_end + 1]
         elif head == 0x59 and command[key_end + 1]:
-            value_at, size = key_end + 3, command[key_end + 1] << 8 | command[key_end + 2]
+            value_at = key_end + 3
+            size = command[key_end + 1] << 8 | command[key_end + 2]
         elif head == 0x5A and command[key_end + 1 : key_end + 3] > b"\0\0":
             value_at = key_end + 5
             size = int.from_bytes(command[key_end + 1 : value_at], "big")

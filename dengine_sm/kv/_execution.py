@@ -272,7 +272,8 @@ class Execution:
             self._history.limit(self.state, self.state.revision)
             position += 1
 
-        self.state.term, self.state.index = block.term, block.last_id.index
+        self.state.index = block.last_id.index
+        self.state.term = block.term
 
     def _advance(self, time_ms: int, elapsed_ms: int) -> None:
         state = self.state
@@ -298,7 +299,8 @@ class Execution:
             return start
 
         stop = min(len(keys), start + _MOST_PUTS)
-        if not all(run := keys[start:stop]) and None in run:  # `all` is the faster test
+        run = keys[start:stop]
+        if not all(run) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
         if due_ms < NEVER:
             stop = next(
@@ -520,7 +522,8 @@ class Execution:
 
         header = HEADER.pack(revision, revision - mod_revision + age, version + 1, lease)
         self.rows[stored] = header + value
-        self.state.keys += row is None
+        if row is None:
+            self.state.keys += 1
         return row
 
     def _delete(self, stored: bytes, row: bytes) -> None:
@@ -592,7 +595,9 @@ class Execution:
             self._history.roll_back(savepoint)
             raise
         finally:
-            self.rows, self._patched, self._get = rows, patched, patched.get
+            self.rows = rows
+            self._patched = patched
+            self._get = patched.get
 
         return answer
 
@@ -745,7 +750,9 @@ class Execution:
             return
         row = self._get(LEASE + lease)
         if row is not None and decode_prefix(row)[1] <= self.state.elapsed_ms:
-            self.state.sessions -= len(decode_prefix(row)) > 2
+            is_session = len(decode_prefix(row)) > 2
+            if is_session:
+                self.state.sessions -= 1
             self._history.end_revision()
             self._revoke(lease)
             self._history.end_revision()
@@ -755,7 +762,8 @@ class Execution:
 
         If the command has used more than `_SEARCHED_RANGES` ranges, end all due leases instead.
         """
-        self._ranges += bool(end)
+        if end:
+            self._ranges += 1
         if self._deadlines.next_due_ms > self.state.elapsed_ms:
             return
         if self._ranges > _SEARCHED_RANGES:

@@ -80,8 +80,11 @@ class HistoryRow:
     def copy(self) -> HistoryRow:
         """Return a copy to which records can be added without affecting this object."""
         copy = HistoryRow(self._pack)
-        copy.revisions, copy._keys, copy._before = [*self.revisions], [*self._keys], [*self._before]
-        copy._number, copy._bytes = self._number, self._bytes
+        copy.revisions = [*self.revisions]
+        copy._keys = [*self._keys]
+        copy._before = [*self._before]
+        copy._number = self._number
+        copy._bytes = self._bytes
         return copy
 
     def add(self, revision: int, number: int, stored: bytes, row: bytes | None) -> bool:

@@ -86,12 +86,15 @@ _SHORT_ROWS = 4096
 
 Deleting this many rows takes about 30 ms.
 """
-_HUGE_ROWS, _WARY_CHUNKS = 50_000, 10_000
-"""A chunk that changes `_HUGE_ROWS` rows or more can make later scans slow. So the next
-`_WARY_CHUNKS` chunks that scan at all are applied in a thread, and not on the event loop.
+_HUGE_ROWS = 50_000
+"""A chunk that changes this many rows or more can make later scans slow.
 
 For example, RocksDB takes 0.4 s to scan a range with a million deleted rows, until it compacts
 them.
+"""
+_WARY_CHUNKS = 10_000
+"""After a chunk that changes `_HUGE_ROWS` rows or more, this many of the next chunks that scan at
+all are applied in a thread, and not on the event loop.
 """
 _KEY_OVERHEAD_BYTES = ROW_OVERHEAD_BYTES + len(USER)
 _STORED_PURGE_KEY = stored_key(PURGE_KEY)
@@ -199,7 +202,8 @@ class KeyValueStateMachine(MachineOnEngine):
             check_rows(self.directory, self._engine, complete_rows)
         self._read_state()
         self.__delete_written_ahead()
-        self._get, self._value = self._engine.get, self._engine.value
+        self._get = self._engine.get
+        self._value = self._engine.value
 
     def __delete_written_ahead(self) -> None:
         """Delete the history rows that an interrupted chunk has written ahead of its keys."""
@@ -396,16 +400,15 @@ class KeyValueStateMachine(MachineOnEngine):
     def settings_command(self, node: str) -> bytes | None:
         """Return a `Configure` command with this node's limits; None if the state has them."""
         limits = self.__applied.state.limits
-        changes = {
-            field.name: value
-            for field in attrs.fields(Limits)
-            if (value := getattr(self._options, field.name)) is not None
-        }
-        if problems := [
+        options = {field.name: getattr(self._options, field.name) for field in attrs.fields(Limits)}
+        changes = {name: value for name, value in options.items() if value is not None}
+
+        problems = [
             f"state_machine.options.{name}: expected 1 to 2**63 - 1, observed {value!r}"
             for name, value in changes.items()
             if not 0 < value < 1 << 63
-        ]:
+        ]
+        if problems:
             raise ConfigError("; ".join(problems), problems=problems)
 
         longest = self._engine.max_key_bytes

@@ -20,7 +20,8 @@ _NULL = 0xF6
 """CBOR's encoding of null. A put of the old command set `kv/1` ends with this byte, so a command
 with another last byte needs no conversion.
 """
-_FIRST, _LAST = itemgetter(0), itemgetter(-1)
+_FIRST = itemgetter(0)
+_LAST = itemgetter(-1)
 
 
 def upgrade(command: bytes) -> bytes:
