@@ -116,7 +116,9 @@ class AnswerComparison:
 
     def forget(self) -> None:
         """Drop the checksums of this node's answers, because its state is being replaced."""
-        self._first, self.last, self._words = 1, 0, bytearray()
+        self._first = 1
+        self.last = 0
+        self._words = bytearray()
 
     def hear(self, told: Told) -> None:
         """Compare a host's checksum with this node's answers, now or once they are known.

@@ -177,7 +177,8 @@ class AnswerExchange:
 
         Other nodes that fail at the same entry then stop waiting for this node to answer it.
         """
-        if self._follower.decoder.raised_at.get(node := self._client.metadata.node) != index:
+        node = self._client.metadata.node
+        if self._follower.decoder.raised_at.get(node) != index:
             await self._appender.offer(pack_raised(node, index))
 
     async def is_answered(self, index: int) -> bool:
@@ -189,7 +190,8 @@ class AnswerExchange:
         may still acknowledge the command. The wait may never end, so the caller has to limit the
         time.
         """
-        client, decoder = self._client, self._follower.decoder
+        client = self._client
+        decoder = self._follower.decoder
         seen_nodes: set[str] = set()
         while decoder.answered_to < index:
             # The members are read before the log. A host appends its checksums before it leaves, so
