@@ -61,7 +61,9 @@ class LocalMetadata:
         self.identity = ""
         self.place = Place()
         self.node = ""
-        if (path := directory / "STREAM").exists():
+
+        path = directory / "STREAM"
+        if path.exists():
             match decode(read_file(path)):
                 case [str(identity), int(position)]:
                     self.identity = identity

@@ -157,7 +157,8 @@ class Membership:
 
     def _is_asked(self, node: str) -> bool:
         """Tell whether there is a roll call to which `node` has not replied yet."""
-        return bool(participants := self._follower.decoder.roll_call) and node not in participants
+        participants = self._follower.decoder.roll_call
+        return bool(participants) and node not in participants
 
     def _awaited_in_vain(self, node: str) -> list[int]:
         """Return the log indexes of the snapshot marks at which others wait for this node in vain.

@@ -64,12 +64,14 @@ def require_agreement(
     counts = Counter(comparable(checksum, told))
     own_votes = counts.pop(checksum, 0)
     rival_votes = max(counts.values(), default=0)
-    if rival_votes < own_votes + (not is_last) or not rival_votes:
+    is_outvoted = rival_votes > own_votes
+    is_final_tie = is_last and rival_votes > 0 and rival_votes == own_votes
+    if not (is_outvoted or is_final_tie):
         return
 
     listed = ", ".join(f"{name} {reported.hex()[:12]}" for name, reported in sorted(told.items()))
     advice = "No state has a majority, so"
-    if rival_votes > own_votes:
+    if is_outvoted:
         advice = (
             "If the others are right, move it aside, but do not delete it, and start again: "
             "the node installs their snapshot. Otherwise"

@@ -74,7 +74,8 @@ class RetryPolicy:
                 async with asyncio.timeout_at(None if may_be_long else backoff.deadline_s):
                     return await attempt()
             except StoreUnavailableError as exc:
-                is_in_doubt, earlier_failure = is_in_doubt or exc.is_in_doubt, f", after: {exc}"
+                is_in_doubt = is_in_doubt or exc.is_in_doubt
+                earlier_failure = f", after: {exc}"
                 if may_be_long and not backoff.failures:
                     backoff = Backoff(PAUSE_S, timeout_s=self.timeout_s)
                 # Give up early, because an attempt that the deadline cut short would be in doubt.

@@ -323,20 +323,23 @@ def size_of_files(directory: Path) -> int:
 
 
 def _pack(published: list[Published]) -> bytes:
-    return encode(
-        [_WITH_SESSIONS] * any(snapshot.has_sessions for snapshot in published)
-        + [
-            [
-                [*attrs.astuple(snapshot.metadata.last_included)],
-                [snapshot.metadata.checksum, snapshot.metadata.format],
-                [*attrs.astuple(snapshot.position)],
-                [*attrs.astuple(snapshot.origin)],
-                snapshot.blob,
-                *[True] * snapshot.has_sessions,
-            ]
-            for snapshot in published
+    fields: list[Any] = []
+    if any(snapshot.has_sessions for snapshot in published):
+        fields.append(_WITH_SESSIONS)
+
+    for snapshot in published:
+        row: list[Any] = [
+            [*attrs.astuple(snapshot.metadata.last_included)],
+            [snapshot.metadata.checksum, snapshot.metadata.format],
+            [*attrs.astuple(snapshot.position)],
+            [*attrs.astuple(snapshot.origin)],
+            snapshot.blob,
         ]
-    )
+        if snapshot.has_sessions:
+            row.append(True)
+        fields.append(row)
+
+    return encode(fields)
 
 
 def _unpack(record: bytes) -> list[Published]:

@@ -86,7 +86,8 @@ class StoreSpace:
 
         `is_own` tells whether a snapshot format belongs to this node's application.
         """
-        self._is_own, self._freeing = is_own, asyncio.Lock()
+        self._is_own = is_own
+        self._freeing = asyncio.Lock()
         self.is_opening = True
         """Whether the log is still being opened. Until it is open, no follower reads it, and its
         header may not have been checked.
@@ -235,7 +236,8 @@ class StoreSpace:
         may_drop = would_snapshot_help = of_record is not None and not of_record.keeps_history
         if (wanted := await self._wanted(newest)) is not None:
             count_of = partial(published_count, *wanted[:3])
-            count = count_of(times_ms := [snapshot.position.time_ms for snapshot in published])
+            times_ms = [snapshot.position.time_ms for snapshot in published]
+            count = count_of(times_ms)
             if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
                 await self._keep_only(published[:count])
                 if count < len(published):
@@ -250,11 +252,13 @@ class StoreSpace:
             is_retained = wanted is None or wanted.limits != HistorySection()
             await self._drop_oldest(published, is_retained=is_retained)
         elif of_record and would_snapshot_help:
-            self._follower.published, self._stuck_at = published, [newest]
+            self._follower.published = published
+            self._stuck_at = [newest]
 
     async def _keep_only(self, kept: list[Published]) -> None:
         await self._client.manifest.delete_before(kept[-1])
-        self._follower.published, self._may_list_deleted = kept, True
+        self._follower.published = kept
+        self._may_list_deleted = True
         self._freed_to = kept[-1].position.sequence
 
     async def _drop_oldest(self, published: list[Published], *, is_retained: bool) -> None:

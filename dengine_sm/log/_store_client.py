@@ -66,7 +66,9 @@ class StoreClient:
         This resets the attributes that the parts of `SharedLog` share. It also reads from the
         node's directory which log the node has used, and how far it has read.
         """
-        self.store, self.clock, self.retry = store, clock, RetryPolicy(self.timeout_s)
+        self.store = store
+        self.clock = clock
+        self.retry = RetryPolicy(self.timeout_s)
         self.manifest = SnapshotManifest(store, self.retry, count_retained)
         self.manifest.send_files = self.send_files
         self.progress = asyncio.Event()

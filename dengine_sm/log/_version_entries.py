@@ -24,7 +24,8 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.log._envelopes import Envelope
 
 _PREFIX = b"\xffdengine-sm " + bytes.fromhex("9d41c7e05b2af8366e13b4d97c08a25f")
-_CHANGE, _ESCAPE = _PREFIX + b"version/1", _PREFIX + b"="
+_CHANGE = _PREFIX + b"version/1"
+_ESCAPE = _PREFIX + b"="
 _STRICT = "strict/1"
 
 
@@ -81,7 +82,8 @@ def reserved_in(stored: Sequence[bytes]) -> list[int]:
 def change_in(stored: bytes) -> Change | None:
     """Return the change of version that a stored entry records; None for an ordinary command."""
     if stored.startswith(_CHANGE) and type(stored) is not Envelope:
-        old, new = formats = decode(stored[len(_CHANGE) :])
+        formats = decode(stored[len(_CHANGE) :])
+        old, new = formats
         return Change(old, new, is_strict=isinstance(formats, dict))
     return None
 
@@ -100,9 +102,11 @@ def split_by_version(stored: EntryBlock) -> list[tuple[EntryBlock, EntryBlock, C
     for position in reserved:
         unescaped.payloads[position] = unescape(stored.payloads[position])
 
-    changes = {0: None} | {
-        position: one for position in reserved if (one := change_in(stored.payloads[position]))
-    }
+    changes: dict[int, Change | None] = {0: None}
+    for position in reserved:
+        if change := change_in(stored.payloads[position]):
+            changes[position] = change
+
     return [
         (EntryBlock.of(stored[start:stop]), EntryBlock.of(unescaped[start:stop]), changes[start])
         for start, stop in pairwise([*changes, len(stored)])

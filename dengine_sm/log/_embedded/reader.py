@@ -126,7 +126,9 @@ class Tail:
         if segment.next_index <= max(self.index, after):
             raise PurgedError(f"the log ends before index {max(self.index, after)}")
 
-        self._segment, self._seen, self.index = segment, synced, segment.next_index - 1
+        self._segment = segment
+        self._seen = synced
+        self.index = segment.next_index - 1
 
     def _may_be_too_old(self, newest: int, end: int) -> bool:
         """Tell whether SYNCED may be out of date, so that acknowledged entries follow its offset.
@@ -194,7 +196,9 @@ class Tail:
         """
         try:
             with FileIO(segment.path) as file:
-                fd, (head_offset, head), base = file.fileno(), self._frame, segment.end
+                fd = file.fileno()
+                head_offset, head = self._frame
+                base = segment.end
                 end = os.fstat(fd).st_size if end is None else end
                 if end < base or os.pread(fd, len(head), head_offset) != head:
                     raise PurgedError("the log was replaced")

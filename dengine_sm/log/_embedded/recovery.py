@@ -85,7 +85,8 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     for number, (segment, following) in enumerate(pairwise(segments)):
         if number < first_checked:
             segment.is_checked = False
-            segment.end, segment.next_index = segment.path.stat().st_size, following.first_index
+            segment.end = segment.path.stat().st_size
+            segment.next_index = following.first_index
         else:
             _check_end(segment, following.before)
 

@@ -50,7 +50,9 @@ from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
 SEGMENT_BYTES = 32 << 20
-_VERSION, _ENVELOPES_VERSION = _VERSIONS = 3, 4
+_VERSION = 3
+_ENVELOPES_VERSION = 4
+_VERSIONS = (_VERSION, _ENVELOPES_VERSION)
 HEADER = struct.Struct(">4sIIQQQQQI")
 FRAME = struct.Struct(">III")
 SYNCED = struct.Struct(">QQI")
@@ -127,7 +129,8 @@ def create_log(
         # have other programs' files.
         exists = os.path.lexists(directory)
         temporary = directory.with_name(f"{directory.name}-{secrets.token_hex(4)}.new")
-        make_directory(target := directory if exists else temporary)
+        target = directory if exists else temporary
+        make_directory(target)
         for path in segment_paths(target):
             path.unlink()
 
@@ -165,7 +168,8 @@ def _write_segments(
                         payload = encode((*times, commands, envelopes))
                     file.write(pack_frame(segment, file.tell(), len(commands), payload))
 
-                last, block = block.last_id, next(blocks, None)
+                last = block.last_id
+                block = next(blocks, None)
 
             file.flush()
             sync(file.fileno())
