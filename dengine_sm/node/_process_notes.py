@@ -161,8 +161,8 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
     """Return the distinct texts of the notes of one kind; delete the notes of dead processes."""
-    texts = set[str]()
-    paths = list[Path]()
+    texts: set[str] = set()
+    paths: list[Path] = []
     # A note is only a hint, so a process that is out of file descriptors may miss it.
     with suppress(OSError):
         paths += (data_dir / _FOLDER).glob(f"{prefix}*")

@@ -42,7 +42,8 @@ class ReadBarriers:
 
     def join_next(self) -> asyncio.Future[None]:
         """Return a future that is done when all commands acknowledged until now are applied."""
-        self._readers.append(reader := asyncio.get_running_loop().create_future())
+        reader = asyncio.get_running_loop().create_future()
+        self._readers.append(reader)
         if len(self._readers) == 1 or not self._running:
             self._schedule()
         return reader
@@ -59,7 +60,8 @@ class ReadBarriers:
             self._timer = asyncio.get_running_loop().call_at(due_s, self._begin)
 
     def _begin(self) -> None:
-        self._running.add(task := asyncio.create_task(self._run()))
+        task = asyncio.create_task(self._run())
+        self._running.add(task)
         task.add_done_callback(self._end)
 
     def _end(self, task: asyncio.Task[None]) -> None:

@@ -60,7 +60,8 @@ class NewestSnapshot:
     @property
     def regular_index(self) -> int:
         """The log index at which the newest regular snapshot ends; 0 without such a snapshot."""
-        return regular.metadata.last_included.index if (regular := self.regular) else 0
+        regular = self.regular
+        return regular.metadata.last_included.index if regular else 0
 
     def find(self) -> None:
         """Look up the newest snapshot in the data directory; this reads files."""
@@ -68,7 +69,8 @@ class NewestSnapshot:
 
     def note_previous(self) -> None:
         """Copy `index` and `regular_index` to the `previous_` attributes before a new snapshot."""
-        self.previous_index, self.previous_regular_index = self.index, self.regular_index
+        self.previous_index = self.index
+        self.previous_regular_index = self.regular_index
 
     async def use(self, taken: PublishedSnapshot, *, is_interim: bool) -> None:
         """Make `taken` the newest snapshot, and delete its predecessor if that was interim.
@@ -121,9 +123,10 @@ class NewestSnapshot:
 
         Unless `is_thorough`, this only looks for the directory, so that an idle node opens no file.
         """
-        if (newest := self.snapshot) is None or (
-            not is_thorough and os.path.exists(newest.directory)
-        ):
+        newest = self.snapshot
+        if newest is None:
+            return
+        if not is_thorough and os.path.exists(newest.directory):
             return
 
         try:

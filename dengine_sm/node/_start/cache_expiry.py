@@ -53,11 +53,10 @@ def delete_unused(directory: DataDirectory) -> None:
             if (sibling / DIVERGED).exists():  # a diverged state may be the only right copy
                 continue
 
-            if (
-                max(path.stat().st_mtime for path in (sibling, *sibling.glob("log/PLACE")))
-                < limit_s
-            ):
-                (lock := DirectoryLock(sibling)).acquire()
+            used_s = max(path.stat().st_mtime for path in (sibling, *sibling.glob("log/PLACE")))
+            if used_s < limit_s:
+                lock = DirectoryLock(sibling)
+                lock.acquire()
                 try:
                     remove_directory(sibling)
                 finally:

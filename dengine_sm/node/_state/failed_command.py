@@ -55,8 +55,11 @@ class FailedCommand:
         cause = type(error).__name__ + raised_at(error)
         place, indexes = locate(chunk, error, entry)
         summary = f"the state machine {name!r} has raised {cause} while applying {place}"
+        if lack := lack_of_memory(error):
+            summary = f"{lack}: {summary}"
+
         return cls(
-            f"{lack}: {summary}" if (lack := lack_of_memory(error)) else summary,
+            summary,
             cause,
             {index: chunk.times[index - chunk.first_index] for index in indexes},
             _import_name(class_of(machine)),
@@ -139,9 +142,10 @@ def _entries_in_frames(error: BaseException | None) -> list[int]:
 
     The innermost frame comes last. Its entry is probably the one that the machine was applying.
     """
+    traceback = error.__traceback__ if error else None
     return [
         value.index
-        for frame, _ in walk_tb(error.__traceback__ if error else None)
+        for frame, _ in walk_tb(traceback)
         for value in frame.f_locals.values()
         if type(value) is Entry
     ]

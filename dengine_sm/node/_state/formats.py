@@ -26,7 +26,8 @@ UPGRADING = "upgrade-in-progress"
 
 
 _DIGITS = "[0-9]" * 20
-_SEGMENTS, _SNAPSHOTS = f"log/{_DIGITS}.log", f"snapshots/{_DIGITS}-{_DIGITS}"
+_SEGMENTS = f"log/{_DIGITS}.log"
+_SNAPSHOTS = f"snapshots/{_DIGITS}-{_DIGITS}"
 _OWN = (_SEGMENTS, _SNAPSHOTS, "log/SYNCED", "log/NODE")
 
 

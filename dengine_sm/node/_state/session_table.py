@@ -129,13 +129,14 @@ class SessionTable:
         """
         block = unescaped or stored
         commands = list(block.payloads)
-        verdicts = list[Verdict]()
+        verdicts: list[Verdict] = []
         last_times = None
         for position, payload in enumerate(stored.payloads):
             if type(payload) is Envelope:
                 session_id, sequence, command = payload.unwrap()
                 if block.times[position] is not last_times:  # a batch's entries share their times
-                    self._expire((last_times := block.times[position])[1])
+                    last_times = block.times[position]
+                    self._expire(elapsed_ms=last_times[1])
                 kind = self._decide(session_id, sequence)
                 verdicts.append((position, session_id, sequence, kind))
                 commands[position] = command if kind == "first" else b""
@@ -154,7 +155,9 @@ class SessionTable:
 
     def _change_version(self, change: Change) -> None:
         if self.is_closed_by(change):
-            self.is_used, self.strict_version, self._results_bytes = True, change.new, 0
+            self.is_used = True
+            self.strict_version = change.new
+            self._results_bytes = 0
             self._sessions.clear()
             self._results.clear()
         elif change.leaves(self.strict_version):
@@ -194,7 +197,9 @@ class SessionTable:
         # The table's clock advances only by the forward steps of the log's elapsed time, because
         # that time starts again from the beginning in a restored or seeded log.
         self._now_ms += max(0, elapsed_ms - self._elapsed_ms)
-        self._elapsed_ms, sessions = elapsed_ms, self._sessions
+        self._elapsed_ms = elapsed_ms
+
+        sessions = self._sessions
         while sessions and next(iter(sessions.values()))[1] + _IDLE_MS <= self._now_ms:
             self._forget(sessions.popitem(last=False)[0])
 
