@@ -247,7 +247,8 @@ class Call(Stream):
         self.connection.running.add(self)
         loop = self.connection.loop
         if type(work) is Later:
-            self._task, self._make_answer = work.future, work.answer
+            self._task = work.future
+            self._make_answer = work.answer
             self._task.add_done_callback(self._answer_later)
         elif sys.version_info >= (3, 12):  # an eager task ends at once if it never waits
             self._task = asyncio.Task(self._await(work), loop=loop, eager_start=True)

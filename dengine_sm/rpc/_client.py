@@ -427,7 +427,10 @@ class Channel:
     @property
     def spent_connections(self) -> int:
         """How many connections have used all their stream ids."""
-        return self._spent_earlier + (self._connection is not None and self._connection.is_spent)
+        spent = self._spent_earlier
+        if self._connection is not None and self._connection.is_spent:
+            spent += 1
+        return spent
 
     def disconnect(self) -> None:
         """Fail the calls under way; the next call connects again."""
@@ -543,7 +546,8 @@ class Channel:
             async with asyncio.timeout(self._limits.handshake_s), self._connecting:
                 if self._connection is connection:  # otherwise another call was faster
                     self._connection = await self._new_connection()
-                    self._spent_earlier += connection is not None and connection.is_spent
+                    if connection is not None and connection.is_spent:
+                        self._spent_earlier += 1
                 if self._is_closed:
                     await self.close()
         except OSError as exc:
@@ -558,8 +562,10 @@ class Channel:
         return self._connection
 
     async def _new_connection(self) -> ClientConnection:
-        if callable(context := self._ssl_context):
-            (context := context()).set_alpn_protocols(["h2"])
+        context = self._ssl_context
+        if callable(context):
+            context = context()
+            context.set_alpn_protocols(["h2"])
 
         protocol = functools.partial(ClientConnection, self._limits, self._memory, self.address)
         _, connection = await dial(

@@ -34,7 +34,8 @@ _PONG_S = 0.02
 
 _PONG = FRAME_HEAD.pack(8 << 8 | _frames.PING, _frames.ACK, 0)
 _RARE_FLAGS = _frames.PADDED | _frames.WITH_PRIORITY
-_HEAD_BYTES, _unpack_head = FRAME_HEAD.size, FRAME_HEAD.unpack_from
+_HEAD_BYTES = FRAME_HEAD.size
+_unpack_head = FRAME_HEAD.unpack_from
 
 H = TypeVar("H")
 

@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 _OVERHEAD = 64
 """The bytes of memory that are counted for each message in addition to its length."""
-_PREFIX_BYTES, _unpack_prefix = PREFIX.size, PREFIX.unpack_from
+_PREFIX_BYTES = PREFIX.size
+_unpack_prefix = PREFIX.unpack_from
 
 
 class Stream:
@@ -132,7 +133,9 @@ class Stream:
             self.message_received(self._unpack(message) if is_compressed else message)
 
         if offset < size:
-            self._parts, self._have, self._need = [data[offset:]], size - offset, need
+            self._parts = [data[offset:]]
+            self._have = size - offset
+            self._need = need
             self._age_s = 0
 
     @property

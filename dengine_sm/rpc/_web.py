@@ -245,6 +245,7 @@ class Http1Connection:
         """Read a request's method, path, headers and body; return None if the client has left."""
         request = None
         parts = []
+
         while True:
             event = self._http.next_event()
             if event is h11.NEED_DATA:
