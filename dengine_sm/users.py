@@ -122,7 +122,9 @@ class Users:
             }
         except (TypeError, ValueError):
             # Unreadable data turns logins on, without users, so only the `root_token` can log in.
-            is_enabled, users, permissions = True, {}, {}
+            is_enabled = True
+            users = {}
+            permissions = {}
 
         return cls(is_enabled, users, permissions, command.revision)
 
@@ -201,8 +203,13 @@ async def change_users(
         except ValueError:
             text = "this state machine keeps no users: log in with the root_token"
             raise UnsupportedError(text) from None
+
         changed = change(users)
-        if changed == users or (result := await propose(changed.to_command())).succeeded:
+        if changed == users:
+            return changed
+
+        result = await propose(changed.to_command())
+        if result.succeeded:
             return changed
 
 

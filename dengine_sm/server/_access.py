@@ -56,9 +56,12 @@ from dengine_sm.users import (
     rights_for,
 )
 
-_ROOT, _SESSION = Right(ROOT), Right("session")
-_CHECKS, _CHECKS_OF_HOST = 512, 64
-"""The limits on passwords that wait to be checked, in total and from one client address."""
+_ROOT = Right(ROOT)
+_SESSION = Right("session")
+_CHECKS = 512
+"""The limit on all passwords that wait to be checked."""
+_CHECKS_OF_HOST = 64
+"""The limit on the passwords from one client address that wait to be checked."""
 _OPEN_PAGES = {"/livez", "/readyz", "/health", *ETCD_CHECKS}
 """The pages that need no login, because load balancers and supervisors cannot log in."""
 _REFRESH_S = 1.0
@@ -287,7 +290,9 @@ class Access:
     def _new_context(self) -> ssl.SSLContext:
         settings = self._settings
         names = ("tls_cert", "tls_key", "tls_client_ca")
-        files = {name: path for name in names if (path := getattr(settings, name))}
+        paths = {name: getattr(settings, name) for name in names}
+        files = {name: path for name, path in paths.items() if path}
+
         try:
             for path in files.values():
                 open(path).close()  # ssl does not name the file that it cannot read

@@ -70,7 +70,9 @@ async def send_history(node: Node, call: Any) -> None:
         _moment(getattr(request, name)) if request.HasField(name) else None
         for name in ("since", "until")
     )
-    pieces, worker = _pieces(node, since, until), Worker("dengine-sm-history")
+
+    pieces = _pieces(node, since, until)
+    worker = Worker("dengine-sm-history")
     try:
         while piece := await worker.run(lambda: next(pieces, b"")):
             await call.send(node_pb.BackupPiece(data=piece))

@@ -49,7 +49,9 @@ def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
     """Encode metrics. With `traffic`, add the metrics of the process and of the server."""
     if traffic is None:
         return generate_latest(_Families(families))
-    ProcessCollector(registry=(registry := CollectorRegistry()))
+
+    registry = CollectorRegistry()
+    ProcessCollector(registry=registry)
     GCCollector(registry=registry)
     registry.register(_Families([*families, *_calls(traffic)]))
     return generate_latest(registry)
@@ -70,6 +72,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
             plugins.add_metric([], attrs.asdict(plugin))
         yield plugins
 
+    space = core_of(node).snapshotter.purger.space
     gauges = {
         "dengine_sm_up": ("Whether the node answers.", 1),
         "etcd_server_has_leader": ("1 while the node can commit, otherwise 0.", is_ready),
@@ -97,7 +100,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         ),
         "dengine_sm_log_used_ratio": (
             "Part of its limit that a shared log's store has used; 0 if no limit is known.",
-            space.used_ratio if (space := core_of(node).snapshotter.purger.space) else 0,
+            space.used_ratio if space else 0,
         ),
         "dengine_sm_log_missing_members": (
             "Hosts of a peers log that do not vote, as seen from this node; 0 on other logs.",

@@ -42,7 +42,7 @@ because locks need them.
 """
 _OPEN_SESSION = encode_command(OpenSession())
 
-shed_calls = WeakKeyDictionary[Node, int]()
+shed_calls: WeakKeyDictionary[Node, int] = WeakKeyDictionary()
 """For each node, the number of calls that its servers and its workers have shed."""
 
 
@@ -62,7 +62,9 @@ class GatedMethod:
         self._node = node
         self._run = run
         self._name = name
-        self._gates = defaultdict[int, Gate](lambda: Gate(self._note_shed, lambda: node.outage))
+        self._gates: defaultdict[int, Gate] = defaultdict(
+            lambda: Gate(self._note_shed, lambda: node.outage)
+        )
 
     def __call__(self, request: Any, call: Call) -> Any:
         """Return what `run` returns for a request, or an awaitable of that."""
@@ -72,7 +74,9 @@ class GatedMethod:
         gate = self._gates[round(math.log2(limit_s + 0.001))]
         if gate.overload is not None:
             return self._run_later(gate, request, limit_s)
-        if type(response := self._run(request)) is bytes:
+
+        response = self._run(request)
+        if type(response) is bytes:
             return response
 
         ticket = Ticket(gate, limit_s, *self._count(request))

@@ -112,6 +112,7 @@ class NodeServer:
         self._max_request_bytes = max_request_bytes
         self._max_answer_bytes = max_answer_bytes
         self._max_range_bytes = max_range_bytes
+
         self._access = access or Access(ServerSection(), node)
         self._following: asyncio.Task[None] | None = None
         self._traffic = Traffic()
@@ -122,6 +123,7 @@ class NodeServer:
         self._calls = Calls(
             node, self._commands, self._feed, self._space, max_request_bytes, max_answer_bytes
         )
+
         self._unary: dict[str, rpc.Handler] = {}
         self._streaming: dict[str, rpc.StreamHandler] = {}
         self._server: rpc.Server | None = None
@@ -147,7 +149,8 @@ class NodeServer:
             self._node, access, self._space, self._traffic, self._max_answer_bytes, monitoring_pages
         )
 
-        self._unary, self._streaming = {}, {}
+        self._unary = {}
+        self._streaming = {}
         self._add_handlers(_OWN_SERVICES, self._calls)
         load_others = cache(partial(self._add_other_services, pages))
 
@@ -225,8 +228,11 @@ class NodeServer:
 
     def _count(self, method: Any) -> Counts:
         """Return the counters of a method's calls, and register them for the metrics."""
-        kinds = ("unary", "server_stream", "client_stream", "bidi_stream")
-        kind = kinds[2 * method.client_streaming + method.server_streaming]
+        if method.client_streaming:
+            kind = "bidi_stream" if method.server_streaming else "client_stream"
+        else:
+            kind = "server_stream" if method.server_streaming else "unary"
+
         names = kind, method.containing_service.full_name, method.name
         return self._traffic.calls.setdefault(names, Counts())
 
@@ -237,8 +243,12 @@ class NodeServer:
         response, and converts an error to a gRPC status.
         """
         parse = GetMessageClass(method.input_type).FromString
-        check, traffic, counts = self._access.check, self._traffic, self._count(method)
-        node, needs_leader = self._node, _needs_leader(method)
+        check = self._access.check
+        traffic = self._traffic
+        counts = self._count(method)
+
+        node = self._node
+        needs_leader = _needs_leader(method)
         may_shed = method.name in SHEDDABLE and method.containing_service in _OWN_SERVICES
         gated_method = GatedMethod(node, method.name, run) if may_shed else None
 
@@ -269,7 +279,8 @@ class NodeServer:
 
         def answer_later(make: Callable[[Any], Any], done: Any) -> bytes | Awaitable[bytes]:
             try:
-                if type(response := make(done)) is bytes:
+                response = make(done)
+                if type(response) is bytes:
                     return finish(response)
                 # The function that checks the rights again can be empty here. Only locks and
                 # elections use it, and their handlers return no `Later`.
@@ -320,7 +331,8 @@ class NodeServer:
         status.
         """
         parse = GetMessageClass(method.input_type).FromString
-        traffic, counts = self._traffic, self._count(method)
+        traffic = self._traffic
+        counts = self._count(method)
 
         async def answer(call: Call) -> None:
             counts.started += 1
@@ -359,9 +371,11 @@ async def check_server(node: Node) -> None:
 
     This raises what starting `configured_server(node)` would raise, but it answers no call.
     """
-    if (section := node.config.server).enabled:
+    section = node.config.server
+    if section.enabled:
         Access(section, node)  # this loads the certificates
-        await _listen(probe := rpc.Server({}, {}, address=section.listen))
+        probe = rpc.Server({}, {}, address=section.listen)
+        await _listen(probe)
         await probe.stop(0)
 
 
