@@ -50,7 +50,8 @@ async def write_hashed(
     With `room`, a full disk makes this function delete the file, and raise an error that says how
     much room the snapshot needs. To measure that room, it may read the remaining blocks.
     """
-    begun, cancelled = threading.Event(), threading.Event()
+    begun = threading.Event()
+    cancelled = threading.Event()
 
     def write() -> Hashed:
         begun.set()

@@ -30,14 +30,16 @@ def sessions_in(directory: Path) -> bytes:
     Raises:
         SnapshotError, StorageError: the metadata is not readable.
     """
-    with storage_errors(path := directory / METADATA, "read"):
+    path = directory / METADATA
+    with storage_errors(path, "read"):
         return content_of(path.read_bytes(), path)[1] if path.exists() else b""
 
 
 def content_of(data: bytes, path: Path) -> tuple[SnapshotMetadata, bytes]:
     content = b""
     with suppress(ValueError, CorruptionError):
-        match decode(content := checked_content(data, path)):
+        content = checked_content(data, path)
+        match decode(content):
             case [str(name), int(term), int(index), bytes(checksum)]:
                 return SnapshotMetadata(LogId(term, index), checksum, name), b""
             case [2, str(name), int(term), int(index), bytes(checksum), bytes(sessions)]:
