@@ -155,8 +155,10 @@ class CatalogView:
 
     def get(self, key: bytes) -> bytes | None:
         value = self._view.get(key)
-        if value is None and (page := self.page(key)).lists(key, self._added_to(page)):
-            raise _lost(key)
+        if value is None:
+            page = self.page(key)
+            if page.lists(key, self._added_to(page)):
+                raise _lost(key)
         return value
 
     def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:

@@ -31,7 +31,8 @@ class ClosableView:
         while True:
             with self._lock:
                 view = self._view if self._view is not None else self._refuse()
-                row = next(rows := rows or iter(view.scan(start, stop)), None)
+                rows = rows or iter(view.scan(start, stop))
+                row = next(rows, None)
             if row is None:
                 return
             yield row

@@ -16,8 +16,10 @@ from dengine_sm.storage.engine import Reader, View
 
 HEAD = b"\0\0\3"
 
-_JOURNAL_BYTES, _JOURNAL_ROWS = 4 << 20, 4096
-"""The journal's limits in bytes and rows. A start reads all of it, and it stays in memory."""
+_JOURNAL_BYTES = 4 << 20
+"""The journal's limit in bytes. A start reads all of the journal, and it stays in memory."""
+_JOURNAL_ROWS = 4096
+"""The journal's limit in rows."""
 _SHARDS = 256
 _FOLLOWED_VERSIONS = 8
 

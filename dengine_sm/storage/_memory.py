@@ -154,10 +154,14 @@ class MemoryEngine(Engine):
 
     def take_rows(self, other: MemoryEngine) -> None:
         """Take over the rows of another engine, in constant time; neither may be in use."""
-        self._rows, self._value_bytes = other._rows, other._value_bytes
+        self._rows = other._rows
+        self._value_bytes = other._value_bytes
         self._updating = other._updating
-        self._bookkeeping, self._order = other._bookkeeping, other._order
-        self._unordered, self.get = other._unordered, other.get  # type: ignore[method-assign]
+        self._bookkeeping = other._bookkeeping
+        self._order = other._order
+        self._unordered = other._unordered
+        self.get = other.get  # type: ignore[method-assign]
+
         other.open()
 
     def get(self, key: bytes) -> bytes | None:
@@ -252,7 +256,8 @@ class MemoryEngine(Engine):
     def view(self) -> MemoryView:
         """Return a view of the present rows, which later writes do not change."""
         with holding(self._lock):
-            rows, written = self._rows, self._in_steps
+            rows = self._rows
+            written = self._in_steps
             view = MemoryView(self, rows) if written is None else _ViewInSteps(self, rows, written)
             self._views.add(ref(view, self._views.discard))
             return view

@@ -80,7 +80,9 @@ def _shown(rows: Changes) -> str:
     pairs = [f"{brief(key)}: {brief(value)}" for key, value in islice(rows.items(), _MOST_SHOWN)]
     if len(rows) <= _MOST_SHOWN:
         return f"{{{', '.join(pairs)}}}"
-    deletes, longest = [*rows.values()].count(None), max(map(len, rows))
+
+    deletes = [*rows.values()].count(None)
+    longest = max(map(len, rows))
     size = f"{len(rows) - deletes} puts, {deletes} deletes, keys of up to {longest} bytes"
     return f"{{{pairs[0]}, {pairs[1]}, ...}}: {size}"
 
@@ -154,7 +156,9 @@ class ModelledEngine:
             line.keys = [*written]
         self.last_line = line
         self.note(line)
-        if inspect.iscoroutinefunction(method := getattr(owner, name)):
+
+        method = getattr(owner, name)
+        if inspect.iscoroutinefunction(method):
             raise TypeError("expected def, observed async def")
         return method
 
@@ -218,7 +222,10 @@ class ModelledEngine:
         """Write rows to the engine, and then to the dict of expected rows."""
         deleted = [key for key, value in rows.items() if value is None]
         self.written.update(rows)
-        self.method(self.engine, "write", _shown(rows), written=rows)(given := dict(rows))
+
+        engine_write = self.method(self.engine, "write", _shown(rows), written=rows)
+        given = dict(rows)
+        engine_write(given)
         if self._is_strict and given != rows:  # a state machine uses the rows after the write
             observed = f"changed{defined_at(*self.called)}"
             raise MismatchError("the argument of Engine.write()", "unchanged", observed)
@@ -260,7 +267,10 @@ class ModelledEngine:
         is_few = len(keys) <= _MOST_SHOWN
         shown = f"[{', '.join(map(brief, keys))}]" if is_few else f"{len(keys)} keys"
         values = self.method(self.engine, "get_many", shown)([*keys])
-        if len(values := values if self._is_strict else [*values]) != len(keys):
+        if not self._is_strict:
+            values = [*values]
+
+        if len(values) != len(keys):
             observed = f"{len(values)}{defined_at(*self.called)}"
             raise MismatchError("length of Engine.get_many()", f"{len(keys)} values", observed)
         expected = [(key, self.rows.get(key)) for key in keys]

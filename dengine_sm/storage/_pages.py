@@ -20,12 +20,14 @@ END = b"\xfe"
 FD 00 and FD 01.
 """
 
-_PAGE_KEYS, _PAGE_BYTES = 64, 2048
-"""The target size of a page of the key catalog, as a number of keys and as their total bytes.
+_PAGE_KEYS = 64
+"""The target size of a page of the key catalog, as a number of keys.
 
-A page that is rewritten with twice as many keys or bytes is split, and one with fewer than half as
-many is merged with the next page.
+A page that is rewritten with twice as many keys or bytes as its target is split, and one with fewer
+than half as many is merged with the next page.
 """
+_PAGE_BYTES = 2048
+"""The target size of a page of the key catalog, as the total bytes of its keys."""
 _CACHED_BYTES = 64 << 20
 _OVERHEAD_BYTES = 256
 """The rough number of bytes that Python needs for each cached page, beside its body."""

@@ -183,7 +183,8 @@ def seal(directory: Path, engine: Engine) -> None:
     Nothing is written if the files are small, or if the disk has no room.
     """
     with suppress(OSError):
-        if _are_large(files := _files(directory, engine)):
+        files = _files(directory, engine)
+        if _are_large(files):
             (directory / _SEAL).write_bytes(_fingerprint(files))
 
 
@@ -280,7 +281,8 @@ def _fingerprint(paths: list[Path]) -> bytes:
         size = crc = 0
         with opened(path) as descriptor:
             while piece := os.pread(descriptor, 1 << 18, size):
-                size, crc = size + len(piece), crc32(piece, crc)
+                size += len(piece)
+                crc = crc32(piece, crc)
         files.append([bytes(Path(path.name)), size, crc])
     return encode(files)
 

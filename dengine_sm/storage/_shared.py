@@ -31,11 +31,13 @@ class CheckedReader:
     def __init__(self, directory: Path, engine: Engine) -> None:
         open_reader = shared_reader_method(engine)
         assert open_reader is not None
+
         self._directory = directory
         self._with_catalog = None if engine.has_checksums else catalog_follower(engine)
         self._is_on_server = destroy_method(engine) is not None
         self._seen_write = 0
         self._open: tuple[SharedReader, StateFiles] | None = None
+
         with engine_errors(directory, "open the state for reading"):
             # Closing any descriptor of a file releases the process's POSIX locks on it.
             # `StateFiles` prevents such closing, so it is created before the reader takes its

@@ -34,7 +34,8 @@ from dengine_sm.storage.engine import Engine, View
 _RECENT_BYTES = 64 << 20
 _OVERHEAD_BYTES = 128
 """The rough number of bytes that Python needs for each row in a dict, beside key and value."""
-_CRC_BYTES, _pack_crc = 4, Struct("<I").pack
+_CRC_BYTES = 4
+_pack_crc = Struct("<I").pack
 _CRC_RESIDUE = 0x2144DF1C
 """The CRC-32 of any bytes that end with their own CRC-32 in little-endian order."""
 _without_crc = itemgetter(slice(-_CRC_BYTES))
@@ -92,7 +93,10 @@ class _RecentRows:
         # Very many rows empty the cache instead, because copying them would hold the interpreter
         # lock for long.
         if self.is_paused or _OVERHEAD_BYTES * len(rows) > _RECENT_BYTES:
-            self.is_complete, self._older, self._rows, self._bytes = False, {}, {}, 0
+            self.is_complete = False
+            self._older = {}
+            self._rows = {}
+            self._bytes = 0
             return
 
         added = {**rows}  # copying and deleting a few keys is faster than filtering
@@ -104,7 +108,9 @@ class _RecentRows:
         self._bytes += sum(map(len, filter(None, added.values())))
         if self._bytes > _RECENT_BYTES // 2:
             self.is_complete = self.is_complete and not self._older
-            self._older, self._rows, self._bytes = self._rows, {}, 0
+            self._older = self._rows
+            self._rows = {}
+            self._bytes = 0
 
 
 class StoredEngine:
@@ -175,7 +181,8 @@ class StoredEngine:
 
     def _use(self, rows: Engine | Cataloged) -> None:
         """Let reads and writes go to the open engine, or to the catalog around it."""
-        self._rows, self._get = rows, rows.get
+        self._rows = rows
+        self._get = rows.get
 
     def close(self) -> None:
         """Close the engine when nothing uses it any more."""
@@ -199,7 +206,8 @@ class StoredEngine:
 
         # The cache is dropped after the wait, because a write that has ended meanwhile has refilled
         # it.
-        self._readable, self._recent = None, _RecentRows()
+        self._readable = None
+        self._recent = _RecentRows()
 
     def is_closing(self) -> bool:
         """Tell whether the engine is closed, or about to be."""
