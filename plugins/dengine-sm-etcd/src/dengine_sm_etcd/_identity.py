@@ -122,14 +122,17 @@ class Survey:
         return [error for error in errors if not isinstance(error, StoreUnavailableError)]
 
     def __str__(self) -> str:
-        return "; ".join(
-            f"etcd at {address} is in the cluster {outcome.home.cluster_id:x}, and has "
-            + (
-                f"the log {outcome.home.head.decode(errors='replace')!r:.80}"
-                if outcome.home.head
-                else "no log"
-            )
-            if isinstance(outcome, Answer)
-            else str(outcome)
-            for address, outcome in self.outcomes.items()
-        )
+        texts = []
+        for address, outcome in self.outcomes.items():
+            if isinstance(outcome, Answer):
+                home = outcome.home
+                log = "no log"
+                if home.head:
+                    log = f"the log {home.head.decode(errors='replace')!r:.80}"
+                texts.append(
+                    f"etcd at {address} is in the cluster {home.cluster_id:x}, and has {log}"
+                )
+            else:
+                texts.append(str(outcome))
+
+        return "; ".join(texts)

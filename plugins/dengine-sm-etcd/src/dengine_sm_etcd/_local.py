@@ -41,7 +41,10 @@ class LocalCluster:
     def __init__(
         self, directory: Path, port: int, size: int = 3, flags: Sequence[str] = ()
     ) -> None:
-        self._program, self.directory, self.flags = program(), directory, [*flags]
+        self._program = program()
+        self.directory = directory
+        self.flags = [*flags]
+
         self.names = [f"etcd-{number + 1}" for number in range(size)]
         self.ports = [port + 10 + number for number in range(size)]
         self.peer_ports = [port + 20 + number for number in range(size)]

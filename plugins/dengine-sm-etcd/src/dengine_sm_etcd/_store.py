@@ -245,7 +245,10 @@ class EtcdStore:
     async def open(self, identity: str) -> Identity:
         """Connect to a member and find the log; a new node creates the log if there is none."""
         self._link = Link(self._new_endpoints(), self._head_key)
-        self._watch, self._lease, self._compacted_s = None, 0, time.monotonic()
+        self._compacted_s = time.monotonic()
+        self._watch = None
+        self._lease = 0
+
         # A caller that only asks which log there is gives an identity that no log can have.
         head = await self._link.open(identity if _IDENTITY.fullmatch(identity) else "")
         if self._options.compact:
@@ -264,7 +267,8 @@ class EtcdStore:
                     is_lasting=True,
                 )
 
-            self._open_link.expect(head := entries[0].value)
+            head = entries[0].value
+            self._open_link.expect(head)
 
         if not head:
             raise MissingLogError(

@@ -236,11 +236,10 @@ def obstacle_to_code(code: str, hosts: tuple[str, ...], answers: Answers) -> str
 
 
 def _obstacles_to_founding(answers: Answers, hosts: tuple[str, ...], etcd_minor: int) -> str:
-    return " and ".join(
-        f"{host} ({obstacle})"
-        for host, answer in answers.items()
-        if (obstacle := _obstacle_to_founding(answer, hosts, etcd_minor))
-    )
+    obstacles = {
+        host: _obstacle_to_founding(answer, hosts, etcd_minor) for host, answer in answers.items()
+    }
+    return " and ".join(f"{host} ({obstacle})" for host, obstacle in obstacles.items() if obstacle)
 
 
 def _obstacle_to_founding(answer: Greeting | Silence, hosts: tuple[str, ...], minor: int) -> str:
