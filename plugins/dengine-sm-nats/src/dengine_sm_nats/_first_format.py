@@ -133,7 +133,8 @@ def _read_checked(path: Path) -> bytes:
 def _decode(data: bytes) -> Any:
     """Decode exactly one CBOR item, or raise `ValueError`."""
     with suppress(cbor2.CBORError, TypeError, OverflowError, RecursionError):
-        if cbor2.dumps(value := cbor2.loads(data)) == data:
+        value = cbor2.loads(data)
+        if cbor2.dumps(value) == data:
             return value
     raise ValueError("not one CBOR item in deterministic encoding")
 
@@ -196,7 +197,8 @@ class FirstStream:
 
         record: object = message.data
         with suppress(ValueError, TypeError):
-            match record := _decode(message.data or b""):
+            record = _decode(message.data or b"")
+            match record:
                 case [1, str(stream_id), list(archives)]:
                     if stream_id != self._metadata[FIRST_ID_KEY]:
                         return []  # the record belongs to a deleted stream with the same name

@@ -77,7 +77,7 @@ class Link(Client):
         """How long to wait for an answer, by the kind of request."""
         self._refusals: Counter[str] = Counter()
         """How many logins each server has refused."""
-        self._logins = defaultdict[str, LoginBackoff](LoginBackoff)
+        self._logins: defaultdict[str, LoginBackoff] = defaultdict(LoginBackoff)
         self._refusal = ""
         """Why a server has refused or ended a login; empty once another login is accepted."""
         self._logged_in_s = math.inf
@@ -134,7 +134,8 @@ class Link(Client):
             await self._process_op_err(error)
         elif denied := _DENIED.search(err_msg.lower()):
             if denied[1] == "publish":
-                self._denials = dict([*self._denials.items(), (denied[2], denied[0])][-100:])
+                denials = [*self._denials.items(), (denied[2], denied[0])]
+                self._denials = dict(denials[-100:])
             elif denied[2].startswith("_inbox."):
                 self._inbox_denial = denied[0]
 
@@ -151,7 +152,8 @@ class Link(Client):
         # and for a proxy that only hangs up because its server is down.
         async def read_and_keep() -> bytes:
             nonlocal line
-            return (line := await read_line())
+            line = await read_line()
+            return line
 
         vars(transport)["readline"] = read_and_keep
         try:
@@ -166,7 +168,8 @@ class Link(Client):
             vars(transport).pop("readline", None)
 
         if self.is_connected:
-            self._refusal, self._logged_in_s = "", time.monotonic()
+            self._logged_in_s = time.monotonic()
+            self._refusal = ""
         else:  # with TLS 1.3, a server that refuses the certificate may only close the connection
             self._note_login(ConnectionError())
 
@@ -198,7 +201,9 @@ class Link(Client):
 
     async def _connect_to_server(self, s: Srv) -> None:
         self.abort()  # the previous attempt may have timed out in its handshake
-        (logins := self._logins[s.uri.netloc]).check()
+        logins = self._logins[s.uri.netloc]
+        logins.check()
+
         try:
             await self._connect_by_name(s)
         except OSError:
@@ -324,11 +329,13 @@ class Link(Client):
             self._active_until_s = max(self._active_until_s, began_s + sending_s)
 
         wait_s = min(self._waits_s.get(kind, _SHORTEST_WAIT_S), most_s)
-        self._large_requests += is_large
+        if is_large:
+            self._large_requests += 1
         try:
             answer = await self._exchange(subject, payload, headers, wait_s + sending_s)
         finally:
-            self._large_requests -= is_large
+            if is_large:
+                self._large_requests -= 1
 
         if answer is None:
             self._waits_s[kind] = 1.5 * wait_s
@@ -405,8 +412,11 @@ class Link(Client):
     async def _wait_for_any(self, futures: list[asyncio.Future[Any]], seconds: float) -> None:
         """Wait until one of the futures is done, the connection is lost, or the time is over."""
         loop = futures[0].get_loop()
-        self._waiting.add(woken := loop.create_future())
-        timer = loop.call_later(seconds, wake := partial(_wake, woken))
+        woken = loop.create_future()
+        self._waiting.add(woken)
+
+        wake = partial(_wake, woken)
+        timer = loop.call_later(seconds, wake)
         for future in futures:
             future.add_done_callback(wake)
         try:

@@ -40,7 +40,8 @@ class ThreeServers:
             configure = _configure_first_layout
         for number in range(_SERVERS):
             config = configure(directory, number, _SERVERS, self._port)
-            self._processes.append(process := start_server(config))
+            process = start_server(config)
+            self._processes.append(process)
             url = addresses["servers"][number]
             monitoring = addresses["monitoring"][number]
             yield process, {"name": config.stem, "url": url, "monitoring": monitoring}

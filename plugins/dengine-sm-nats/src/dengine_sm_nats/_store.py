@@ -97,7 +97,8 @@ class NatsStore:
 
         self.servers = Servers(self._options)
         self._is_connected = True
-        self._reader, self._reading = None, asyncio.Lock()
+        self._reading = asyncio.Lock()
+        self._reader = None
         self._member: tuple[Member, float] | None = None
         """The argument of the last call of `announce`, and the monotonic time of that call."""
         self._lane: tuple[str, int] | None = None
@@ -133,7 +134,8 @@ class NatsStore:
             if tag == place.tag:
                 info = await self.servers.pin(info, identity)
 
-        self._stream, text = self._note(info), identity_of(info)
+        self._stream = self._note(info)
+        text = identity_of(info)
         if identity in ("", text):
             await self.open_blobs()
         return Identity(text, int(datetime.fromisoformat(text).timestamp()))
@@ -174,9 +176,11 @@ class NatsStore:
                 self._records += 1
                 is_of_start = self._records <= _FIRST_RECORDS and len(data) < self.max_bytes / 256
                 await self._take_room(len(data), self.max_bytes / 10 if is_of_start else 0)
+                lane = self._lane or await self._new_lane()
+                self._attempt = (key, *lane)
                 # `_lane` is set again only when the servers answer. Without an answer, the message
                 # may still arrive in this lane, so the next record has to begin a new one.
-                self._attempt, self._lane = (key, *(self._lane or await self._new_lane())), None
+                self._lane = None
 
             _, subject, last = self._attempt
             sequence, is_copy = await self.servers.publish(subject, data, after=last, key=key)
@@ -310,7 +314,8 @@ class NatsStore:
         except NotFoundError:
             return None
         stored = answer["message"]["time"]
-        fraction = match[1] if (match := re.search(r"\.(\d+)", stored)) else ""
+        match = re.search(r"\.(\d+)", stored)
+        fraction = match[1] if match else ""
         whole = datetime.fromisoformat(stored).replace(microsecond=0)
         return int(whole.timestamp()) * 10**9 + int(fraction.ljust(9, "0"))
 
@@ -401,7 +406,9 @@ class NatsStore:
         The node's JetStream consumer carries its name and address, where `members` finds them. From
         the first call on, the node also answers starting nodes that ask for its elapsed time.
         """
-        before, self._member = self._member, (member, time.monotonic())
+        before = self._member
+        self._member = (member, time.monotonic())
+
         with translated():
             if before is None:
                 await self.servers.client.subscribe(f"_time.{self._name}", cb=self._tell_time)
@@ -446,16 +453,15 @@ class NatsStore:
             metadata = consumer.config.metadata or {}
             address = metadata.get("address")
             start = int(metadata.get("position", 0))
-            if (
-                (name := consumer.config.description)
-                and address is not None
-                and name != "a migration"
-            ):
+            name = consumer.config.description
+            if name and address is not None and name != "a migration":
                 position = max(start, consumer.delivered.stream_seq if consumer.delivered else 0)
                 members[name] = Member(name, address, position, elapsed_ms)
 
-        if self._member is not None and (own := self._member[0]).name:
-            members[own.name] = own._replace(elapsed_ms=0)
+        if self._member is not None:
+            own, _ = self._member
+            if own.name:
+                members[own.name] = own._replace(elapsed_ms=0)
         return list(members.values())
 
     async def _consumer(self, name: str) -> ConsumerInfo | None:
@@ -511,12 +517,13 @@ class NatsStore:
         """Return the stream's size, leader and replicas."""
         info = await self._info()
         cluster = info.cluster
+        replicas = cluster.replicas if cluster else None
         return {
             "stream": self._name,
             "size_bytes": info.state.bytes,
             "leader": cluster.leader if cluster else None,
             "replicas": [
                 {"server": replica.name, "current": bool(replica.current), "lag": replica.lag or 0}
-                for replica in ((cluster.replicas or []) if cluster else [])
+                for replica in replicas or []
             ],
         }

@@ -137,7 +137,8 @@ class Reader:
 
         The consumer carries both, so the next `attach` replaces it if they have changed.
         """
-        self._address, self._name = address, name or self._name
+        self._address = address
+        self._name = name or self._name
 
     async def batches(self) -> AsyncGenerator[list[Message]]:
         """Yield what `read` returns until the reader is closed, and retry a read that fails."""
@@ -194,7 +195,8 @@ class Reader:
         await self.release()
         self._wanted = self._ahead = 0
         self._arrived = arrived = []
-        self._is_checked, self._consumer = False, secrets.token_hex(8)
+        self._consumer = secrets.token_hex(8)
+        self._is_checked = False
 
         async def take(message: Msg) -> None:
             arrived.append(message)
@@ -289,7 +291,8 @@ class Reader:
             messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply, has_key))
             self.next_sequence += 1
             self._wanted -= 1
-            self._holes, self._silence_s = 0, _SILENCE_S[0]
+            self._holes = 0
+            self._silence_s = _SILENCE_S[0]
 
         if self._made_for is None and not messages:
             raise StoreUnavailableError("the consumer has ended", is_in_doubt=False)
@@ -307,7 +310,8 @@ class Reader:
     async def _request(self) -> None:
         """Ask for the next messages."""
         assert self._subscription is not None
-        self._wanted, client = 1000, self._servers.client
+        client = self._servers.client
+        self._wanted = 1000
         request = {
             "batch": self._wanted,
             "max_bytes": max(_MOST_BYTES_REQUESTED, client.max_payload + (64 << 10)),

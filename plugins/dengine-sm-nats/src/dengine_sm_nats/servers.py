@@ -565,7 +565,8 @@ def monitor(address: str, path: str) -> dict[str, Any]:
 def _get(address: str, path: str) -> dict[str, Any] | None:
     """Return a monitoring endpoint's answer as `monitor` does, but None for a refused login."""
     try:
-        url, headers = urlsplit(address), {}
+        url = urlsplit(address)
+        headers: dict[str, str] = {}
         user, _, host = url.netloc.rpartition("@")
         if user:
             headers["Authorization"] = f"Basic {base64.b64encode(unquote(user).encode()).decode()}"
