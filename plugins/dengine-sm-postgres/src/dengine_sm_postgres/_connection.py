@@ -56,7 +56,8 @@ _DECODERS: dict[int, Callable[[bytes], Any]] = {
     23: _integer,  # int
 }
 """The decoders of the binary format, by the OID of a type. All other columns are text or void."""
-_ERROR, _BAD = pq.ExecStatus.FATAL_ERROR, pq.ConnStatus.BAD
+_ERROR = pq.ExecStatus.FATAL_ERROR
+_BAD = pq.ConnStatus.BAD
 _FIELD = pq.DiagnosticField
 
 
@@ -245,15 +246,15 @@ def _rows(result: PGresult) -> list[Any]:
         _DECODERS.get(result.ftype(column), bytes.decode) for column in range(result.nfields)
     ]
     get = result.get_value
-    return [
-        tuple(
-            [
-                None if (value := get(row, column)) is None else decode(value)
-                for column, decode in enumerate(decoders)
-            ]
-        )
-        for row in range(result.ntuples)
-    ]
+
+    rows = []
+    for row in range(result.ntuples):
+        values = []
+        for column, decode in enumerate(decoders):
+            value = get(row, column)
+            values.append(None if value is None else decode(value))
+        rows.append(tuple(values))
+    return rows
 
 
 def _field(result: PGresult, field: int) -> str:

@@ -242,7 +242,8 @@ class LocalPair:
 
         for port, name in enumerate(("primary", "standby"), self._port + 10):
             primary = next(iter(self._servers), None)
-            self._servers.append(server := LocalServer(self._directory / name, port))
+            server = LocalServer(self._directory / name, port)
+            self._servers.append(server)
             server.create(primary)
             if primary is None:
                 server.start(synchronous_standby_names="*", wal_keep_size="64MB")

@@ -12,15 +12,21 @@ from __future__ import annotations
 
 import math
 
-_HURRIED_S, _CONTENDED_S = 0.03, 0.25
-"""For how long the schedule stays hurried, and for how long it stays contended."""
-_HURRIED_POLL_S, _CONTENDED_POLL_S = 0.001, 0.01
-"""The least time between the beginnings of two polls, while hurried and while contended.
+_HURRIED_S = 0.03
+"""For how long the schedule stays hurried."""
+_CONTENDED_S = 0.25
+"""For how long the schedule stays contended."""
+_HURRIED_POLL_S = 0.001
+"""The least time between the beginnings of two polls, while the schedule is hurried."""
+_CONTENDED_POLL_S = 0.01
+"""The least time between the beginnings of two polls, while the schedule is contended.
 
-A busy log is thus read in batches.
+Because of this limit and the one above, a busy log is read in batches.
 """
-_APPENDING_S, _APPENDED_S = 0.03, 0.005
-"""For how long a poll is deferred while an append is under way, and while another may follow."""
+_APPENDING_S = 0.03
+"""For how long a poll is deferred while an append is under way."""
+_APPENDED_S = 0.005
+"""For how long a poll is deferred while another append may follow."""
 _FIRST_PAUSE_S = 0.03
 _POOLED_PAUSE_S = 0.1
 _IDLE_PAUSE_S = 1.0
@@ -35,7 +41,8 @@ class PollSchedule:
 
     def hurry(self, now_s: float) -> None:
         """Note that the node waits for a record of another node, so that polls become frequent."""
-        self._hurried_until_s, self._contended_until_s = now_s + _HURRIED_S, now_s + _CONTENDED_S
+        self._hurried_until_s = now_s + _HURRIED_S
+        self._contended_until_s = now_s + _CONTENDED_S
         self._deferred_until_s = -math.inf
 
     def note_records(self, now_s: float, *, is_foreign: bool) -> None:

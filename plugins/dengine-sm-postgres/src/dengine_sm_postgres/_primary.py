@@ -256,7 +256,8 @@ class Primary:
         self._raise_alarm()
 
     def _raise_alarm(self) -> None:
-        alarm, self._alarm = self._alarm, self._alarm.get_loop().create_future()
+        alarm = self._alarm
+        self._alarm = alarm.get_loop().create_future()
         alarm.set_result(None)
 
     def _report(self, text: str) -> None:
@@ -293,7 +294,9 @@ class Primary:
         """
         is_for_statement = address is None
         address = address or self._addresses[name]
-        (logins := self._logins[name, address]).check()
+        logins = self._logins[name, address]
+        logins.check()
+
         if name == self.name and address == self._addresses[name]:
             self._last_login_s = time.monotonic()
             self._next_login_s = self._last_login_s + _STALL_LOGIN_S
@@ -343,8 +346,10 @@ class Primary:
                     attempts, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 if done:
-                    attempts.remove(first := done.pop())
-                    connection, took_s = first.result(), time.monotonic() - began_s
+                    first = done.pop()
+                    attempts.remove(first)
+                    connection = first.result()
+                    took_s = time.monotonic() - began_s
                     self._distances_s[name] = min(took_s, distance_s or took_s)
                     return connection
 
@@ -386,7 +391,9 @@ class Primary:
         """
         while self.name and not self._idle:
             wait_s = self._login_wait_s(self.name, self._addresses[self.name])
-            if (wait_s := wait_s + 2 * _PROBE_S * self._is_probe_next) <= 0:
+            if self._is_probe_next:
+                wait_s += 2 * _PROBE_S
+            if wait_s <= 0:
                 return
             await asyncio.sleep(min(wait_s, _PROBE_S))
 
@@ -464,9 +471,10 @@ class Primary:
         Release 0.3.0 sent each setting as a parameter of its own, so PgBouncer could be told to
         ignore each by its name. Such a configuration does not cover `options`.
         """
-        if "unsupported startup parameter" in str(error) and (
-            settings := self._servers[name].pop(SETTINGS, "")
-        ):
+        if "unsupported startup parameter" not in str(error):
+            return
+
+        if settings := self._servers[name].pop(SETTINGS, ""):
             self._logins.clear()  # the next login differs, so it need not wait
             names = ", ".join(re.findall(r"(?:^| )-c ([^=]+)=", settings))
             self._report(
@@ -503,7 +511,8 @@ class Primary:
         if timeline < highest:
             raise _NotPrimaryError(f"it was deposed: its timeline is {timeline}, not {highest}")
 
-        self._timelines[system], self._addresses[name] = timeline, address
+        self._timelines[system] = timeline
+        self._addresses[name] = address
         self._needs_transactions |= is_isolated
         if not self.name or (system == self._system and timeline > highest):
             self._use(name)
@@ -583,7 +592,8 @@ class Primary:
 
         # A pooler in transaction mode may give the sender the listener's session. The sender then
         # gets its own notification, which ends the wait early.
-        listener.on_notification, sender.on_notification = partial(hear, True), partial(hear, False)
+        listener.on_notification = partial(hear, True)
+        sender.on_notification = partial(hear, False)
         try:
             await _ask(listener, f"LISTEN {channel}")
             await _ask(sender, f"NOTIFY {channel}")
@@ -653,7 +663,8 @@ class Primary:
         If its addresses have failed for different reasons, the message lists each address.
         """
         problems = self._problems[name]
-        if len(texts := {_text(name, error) for error in problems.values()}) < 2:
+        texts = {_text(name, error) for error in problems.values()}
+        if len(texts) < 2:
             return min(texts, default=f"{name}: the lookup of the name got no answer")
         return "; ".join(
             _text(f"{name} at {address.hostaddr}", error) for address, error in problems.items()
@@ -691,7 +702,8 @@ class Primary:
                     await self._configure(name, connection)
 
                 if self._listen and (self._listening is None or self._listening.is_closed):
-                    self._listening, connection.on_notification = connection, self._notify
+                    self._listening = connection
+                    connection.on_notification = self._notify
                     channel, connection.on_close = self._listen
                     await connection.execute(f"LISTEN {channel}")
                     # Run the callback, because notifications before `LISTEN` were missed.
@@ -733,8 +745,10 @@ class Primary:
         # `_take_idle` takes from the end of the list. The listening connection stays there, so that
         # statements use it and notice if it dies silently. Next comes the connection that was used
         # last, so that the others stay idle and can be closed as surplus.
-        is_under_listener = bool(self._idle) and self._idle[-1] is self._listening
-        self._idle.insert(len(self._idle) - is_under_listener, connection)
+        if self._idle and self._idle[-1] is self._listening:
+            self._idle.insert(-1, connection)
+        else:
+            self._idle.append(connection)
         connection.used_s = time.monotonic()
         return rows
 
@@ -791,14 +805,16 @@ class Primary:
 
     def _take_idle(self) -> Connection | None:
         while self._idle:
-            if not (connection := self._idle.pop()).is_closed:
+            connection = self._idle.pop()
+            if not connection.is_closed:
                 return connection
         return None
 
     async def _open(self, name: str) -> Connection:
         if not name:
             raise ConnectionError("the connection was closed")
-        self._connections.add(connection := await self._connect(name))
+        connection = await self._connect(name)
+        self._connections.add(connection)
         connection.on_warning = lambda text: self._report(f"{name}: {text}")
         return connection
 

@@ -124,11 +124,13 @@ class PostgresStore:
 
         The key of each is the place before it.
         """
-        self._last, self._has_hint = 0, True
-        """The highest position that was heard of since the last poll began, and whether there may
-        be a later one, as after a notification.
-        """
-        self._schedule, self._own_keys = PollSchedule(), deque[int](maxlen=16)
+        self._last = 0
+        """The highest position that was heard of since the last poll began."""
+        self._has_hint = True
+        """Whether there may be a later position than `_last`, as after a notification."""
+
+        self._schedule = PollSchedule()
+        self._own_keys: deque[int] = deque(maxlen=16)
         self._sharing = asyncio.Lock()
         self._has_checked_ids = False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
