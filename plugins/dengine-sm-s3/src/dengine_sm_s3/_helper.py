@@ -146,7 +146,8 @@ def _main() -> None:
     sockets[0].setblocking(True)
     (parent_id, sys.path[:], *location), _ = receive(sockets[0])
 
-    store_of, ended = cache(partial(_open, *location)), threading.Event()
+    store_of = cache(partial(_open, *location))
+    ended = threading.Event()
     for connection in sockets:
         threading.Thread(target=_serve, args=(connection, store_of, ended), daemon=True).start()
 

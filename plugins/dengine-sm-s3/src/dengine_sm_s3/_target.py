@@ -262,7 +262,9 @@ class ObjectStoreTarget:
             for helper in self._helpers.copy():
                 with suppress(IndexError):
                     return helper, helper.idle.pop()
-            peer = (helper := _Helper(self._settings)).idle.pop()
+
+            helper = _Helper(self._settings)
+            peer = helper.idle.pop()
             self._helpers.append(helper)
             return helper, peer
 
