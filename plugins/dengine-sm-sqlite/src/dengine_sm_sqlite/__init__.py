@@ -46,12 +46,14 @@ _CREATE = """
 _PUT = "INSERT INTO rows VALUES (?, ?) ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 """`REPLACE` would delete the old row first, which takes up to three times as long."""
 
-_WRITER_WAIT_S, _READER_WAIT_S = 5.0, 1.0
-"""How long the writer and a shared reader wait for a lock on the database.
+_WRITER_WAIT_S = 5.0
+"""How long the writer waits for a lock on the database.
 
 Another connection holds such locks while it recovers the log, or while it deletes the log because
 it is the last to close.
 """
+_READER_WAIT_S = 1.0
+"""How long a shared reader waits for a lock on the database."""
 _VIEWS_WAIT_MS = 50
 """How long a checkpoint waits for the views that keep an overgrown log from being reused."""
 _CHECK_STEPS = 100_000
