@@ -4,7 +4,8 @@ from datetime import timedelta
 
 from dengine_sm.application._model.timers import MILLISECOND
 
-_RETRY_DELAY, _MAX_RETRY_DELAY = timedelta(seconds=1), timedelta(minutes=5)
+_RETRY_DELAY = timedelta(seconds=1)
+_MAX_RETRY_DELAY = timedelta(minutes=5)
 _FIRST_QUARANTINE_MS = 30_000
 _LONGEST_QUARANTINE_MS = 86_400_000
 

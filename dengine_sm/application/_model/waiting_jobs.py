@@ -35,7 +35,8 @@ class WaitingJobs:
         start = self._next if self._next < len(names) else 0
         checked = {*[*names][start : start + _CHECKS]}
         gone = (self._gone - checked) | {key for key in checked if not still_waits(key)}
-        self._gone, self._next = gone & names.keys(), start + _CHECKS
+        self._gone = gone & names.keys()
+        self._next = start + _CHECKS
 
         waiting_names = [name for key, name in names.items() if key not in gone]
         if not (count := min(len(waiting_names), total)):
