@@ -117,7 +117,7 @@ class Backlog:
 
     def counts(self) -> Counter[str]:
         """Return the number of tasks that were counted so far, by the name of their function."""
-        counts = Counter[str]()
+        counts: Counter[str] = Counter()
         with self._lock:
             for (_, name, _), line in self._lines.items():
                 counts[name] += line.count
@@ -129,7 +129,8 @@ class Backlog:
 
     def next_keys(self, lane: Lane, most: int) -> list[Any]:
         """Return the keys of the next tasks of a lane."""
-        return line.keys[:most] if (line := self._lines.get(lane)) else []
+        line = self._lines.get(lane)
+        return line.keys[:most] if line else []
 
     def has_retries(self) -> bool:
         """Tell whether any of the tasks that were counted so far has failed and awaits a retry."""
@@ -216,7 +217,8 @@ class Backlog:
             line = self._lines[short]
             line.refilled = next(self._refills)
             assert line.rest is not None
-            start, room = line.rest[0], _KEPT_KEYS - len(line.keys)
+            start = line.rest[0]
+            room = _KEPT_KEYS - len(line.keys)
 
         scanned, resume = _step(tasks, start, None, room)
         with self._lock:

@@ -14,12 +14,15 @@ from dengine_sm.application.failures import CommandFailed, Rejected
 
 T = TypeVar("T")
 
-OUTCOMES = OK, REJECTED, FAILED = "ok", "rejected", "failed"
-_ANSWER, _FAILURE = b"\x82", b"\x82\xf6"
-"""The first bytes of an encoded error: `_ANSWER` for any error, and `_FAILURE` for a crash.
+OK = "ok"
+REJECTED = "rejected"
+FAILED = "failed"
+OUTCOMES = (OK, REJECTED, FAILED)
 
-`answer_of` encodes an error as a CBOR pair, whose first item is null unless it is a rejection.
-"""
+_ANSWER = b"\x82"
+"""The first byte of any encoded error, which `answer_of` encodes as a CBOR pair."""
+_FAILURE = b"\x82\xf6"
+"""The first bytes of an encoded crash. The pair's first item is null unless it is a rejection."""
 
 
 class Series(NamedTuple):
@@ -54,7 +57,8 @@ class CallMetrics:
     def add(self, kind: str, name: str, outcome: str, duration_s: float) -> None:
         """Count one call."""
         with self._lock:
-            row = self._rows.get(key := (kind, name, outcome)) or self._new_row(key)
+            key = (kind, name, outcome)
+            row = self._rows.get(key) or self._new_row(key)
             row[bisect_left(BOUNDS_S, duration_s)] += 1
             row[-1] += duration_s
 
@@ -89,7 +93,8 @@ class CallMetrics:
 
         duration_s = perf_counter() - began_s
         with self._lock:  # This is `add`, inlined because every local query comes here.
-            row = self._rows.get(key := ("query", name, OK)) or self._new_row(key)
+            key = ("query", name, OK)
+            row = self._rows.get(key) or self._new_row(key)
             row[bisect_left(BOUNDS_S, duration_s)] += 1
             row[-1] += duration_s
 

@@ -122,9 +122,9 @@ def _fields_of(cls: MachineClass) -> Iterator[str]:
     """
     yield from (field.stored_as + part for field in cls.fields.values() for part in ("", " key"))
     owners: list[Any] = [*cls.fields.values(), *cls.operations.values()]
-    for reached_type in {
-        part for owner in owners for type_ in owner.types for part in type_.reachable()
-    }:
+    types = [type_ for owner in owners for type_ in owner.types]
+    reached_types = {part for type_ in types for part in type_.reachable()}
+    for reached_type in reached_types:
         if isinstance(reached_type, Structure):
             yield from (f"{reached_type.name}.{key}" for key in reached_type.keys.values())
 
@@ -167,13 +167,14 @@ def outcomes_of(
         number_of = dict(zip(changes, range(len(changes)), strict=True)).get
 
     for seed, timer, keys_or_error in runs:
-        outcome = (
-            keys_or_error
-            if type(keys_or_error) is str
-            else [*map(number_of, keys_or_error)]  # type: ignore[arg-type]  # keys
-            if number_of
-            else True
-        )
+        outcome: Any
+        if type(keys_or_error) is str:
+            outcome = keys_or_error
+        elif number_of:
+            outcome = [*map(number_of, keys_or_error)]  # type: ignore[arg-type]  # keys
+        else:
+            outcome = True
+
         if timer:
             timers.append((seed[1], timer, outcome))
         else:

@@ -142,7 +142,8 @@ class Progress:
         Each time keeps its present value if the entry's is earlier.
         """
         self.index = index
-        self.time_ms, self.elapsed_ms = max(self.time_ms, times[0]), max(self.elapsed_ms, times[1])
+        self.time_ms = max(self.time_ms, times[0])
+        self.elapsed_ms = max(self.elapsed_ms, times[1])
 
     def copy(self) -> Progress:
         """Return an independent copy."""
@@ -262,11 +263,12 @@ def read_entry(data: bytes) -> list[Any] | None:
 
 
 def _read_body(data: bytes) -> list[Any]:
-    match body := decode_any(data):
-        case [dict(rows), bytes()] if {*map(type, rows)} <= {bytes} and {
-            *map(type, rows.values())
-        } <= {bytes, type(None)}:
-            return list(body)
+    body = decode_any(data)
+    match body:
+        case [dict(rows), bytes()]:
+            has_valid_keys = {*map(type, rows)} <= {bytes}
+            if has_valid_keys and {*map(type, rows.values())} <= {bytes, type(None)}:
+                return list(body)
     raise ValueError("not the rows of an effect")
 
 
@@ -334,7 +336,8 @@ class Applying:
         progress = self.progress
         if node and node not in progress.turns:
             progress.turns += (node,)
-        progress.turn += progress.turns[:1] == (node,)
+        if progress.turns[:1] == (node,):
+            progress.turn += 1
 
     def _end_lease(self) -> None:
         if self.progress.turns:
@@ -365,7 +368,8 @@ class Applying:
             # Parts are stored as rows, so that a snapshot between two parts contains the earlier
             # parts.
             self.changes[PART + number.to_bytes(4, "big")] = part
-            progress.staged, progress.parts = id, number + 1
+            progress.staged = id
+            progress.parts = number + 1
             # Each part takes or renews the write lease, so that no other node overtakes a long
             # effect.
             self._queue(node)
@@ -396,7 +400,8 @@ class Applying:
         keys = [PART + number.to_bytes(4, "big") for number in range(self.progress.parts)]
         parts = [Patched(self._stored, self.changes).get(key) or b"" for key in keys]
         self.changes.update(dict.fromkeys(keys))
-        self.progress.staged, self.progress.parts = b"", 0
+        self.progress.staged = b""
+        self.progress.parts = 0
         return parts
 
 
@@ -408,7 +413,7 @@ def changes_after(
     The log must already have switched from calls to effects before these entries.
     """
     progress = progress.copy()
-    changes = dict[bytes, bytes | None]()
+    changes: dict[bytes, bytes | None] = {}
     applying = Applying(rows, progress, changes)
     for block in blocks:
         applying.apply(block, max(0, progress.index + 1 - block.first_index))

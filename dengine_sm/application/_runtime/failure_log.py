@@ -53,8 +53,11 @@ class FailureLog:
             began_s, count = self._windows.get(kind, (now_s, 0))
             skipped = 0
             if now_s >= began_s + _WINDOW_S:
-                began_s, count, skipped = now_s, 0, count - _BURST
-            self._windows[kind] = began_s, (count := count + 1)
+                skipped = count - _BURST
+                began_s = now_s
+                count = 0
+            count += 1
+            self._windows[kind] = began_s, count
 
         if count > _BURST:
             return
@@ -62,7 +65,8 @@ class FailureLog:
         if count == _BURST:
             text += " (more failures like this one are not logged for up to a minute)"
         elif skipped > 0:
-            text, args = text + " (%d earlier ones like it were not logged)", (*args, skipped)
+            text += " (%d earlier ones like it were not logged)"
+            args = (*args, skipped)
 
         level = logging.ERROR if is_error else logging.WARNING
         logger.log(level, text, name, *args, exc_info=error if is_error else None)

@@ -119,7 +119,7 @@ class IdempotencyKeys:
         which union member each value is, such as `int` in `int | str`, and is empty without unions.
         """
         operation = caller_of(self._newest, call.version, call.name)
-        tags = list[str]()
+        tags: list[str] = []
         plain = zip(operation.types, operation.plainest(call.values), strict=False)
         values = [canonical(type_, data, tags) for type_, data in plain]
         return [_digest_of(call.name, values), _digest_of(call.name, tags) if tags else b""]
@@ -132,7 +132,8 @@ class IdempotencyKeys:
             plainest = _digest_of(call.name, operation.plainest(call.values))
             return used[1] in (self._digest(plain), plainest)
 
-        (values, tags), (old_values, old_tags) = self._canonical(call), used[4]
+        values, tags = self._canonical(call)
+        old_values, old_tags = used[4]
         return bool(values == old_values and (tags == old_tags or not (tags and old_tags)))
 
     def _has_expired(self, used: list[Any], now_ms: int) -> bool:

@@ -69,12 +69,13 @@ def change_timers(
     crashed = timers.crashed.by_number
 
     for id in ids:
-        numbers.add(number := int(id) if id.isdecimal() and len(id) < 19 else 0)
+        number = int(id) if id.isdecimal() and len(id) < 19 else 0
+        numbers.add(number)
         if crashed_timer := crashed.get(number):
-            if action == "retry" and (
-                problem := problem_of(TimerCall.of(crashed_timer.call).signature_id)
-            ):
-                problems.append(f"timer {id} {problem}")
+            if action == "retry":
+                signature_id = TimerCall.of(crashed_timer.call).signature_id
+                if problem := problem_of(signature_id):
+                    problems.append(f"timer {id} {problem}")
         elif number in failed and number not in timers.parked:
             if action == "retry" and number not in timers:
                 problems.append(f"timer {id} {DELETED}")
@@ -106,7 +107,8 @@ def retry_check(scope: Scope) -> Callable[[bytes], str]:
 
     The function takes the signature's id, and returns "" if they can be retried.
     """
-    cls, crashed = scope.binding.cls, scope.timers.crashed
+    cls = scope.binding.cls
+    crashed = scope.timers.crashed
 
     @cache
     def problem_of(id: bytes) -> str:

@@ -38,8 +38,12 @@ def has_changed(read: ReadSet, rows: Rows) -> bool:
 
     It could if a row that the query has read differs in `rows`, or if `read` is empty.
     """
+    if not read:
+        return True
+
     get = rows.get
-    return not read or any(
-        hash((row := get(key)) and row[start:]) != row_hash
-        for (key, start), row_hash in read.items()
-    )
+    for (key, start), row_hash in read.items():
+        row = get(key)
+        if hash(row and row[start:]) != row_hash:
+            return True
+    return False

@@ -152,7 +152,8 @@ class TimerNote:
 
     def write(self, number: int) -> None:
         """Record in the file that the timer `number` begins; 0 means that the timer has ended."""
-        earlier_s, self._began_s = self._began_s, time.monotonic()
+        earlier_s = self._began_s
+        self._began_s = time.monotonic()
         if self.running and not number:
             self.slowest = max(self.slowest, (self._began_s - earlier_s, self.running))
         self.running = number
@@ -169,6 +170,8 @@ class TimerNote:
 
     def close(self) -> None:
         """Close the file; later writes, from an abandoned evaluation's thread, have no effect."""
-        fd, self._fd, self._path = self._fd, -1, Path(os.devnull)
+        # The path changes first, because `write` opens the path again once `_fd` is reset.
+        self._path = Path(os.devnull)
+        fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)

@@ -100,7 +100,8 @@ class Attempts:
 
         A node without the lease calls this too, whenever it would have had time to renew.
         """
-        earlier_s, self._heard_s = self._heard_s, time.monotonic()
+        earlier_s = self._heard_s
+        self._heard_s = time.monotonic()
         self._silent_s = max(self._silent_s, self._heard_s - earlier_s)
 
     def note_loss(self, *, may_be_long: bool, round_trip_s: float) -> str:
@@ -240,7 +241,8 @@ class WriteLease:
 
     def note_commit(self, effect: Effect) -> None:
         """Remember this node's latest committed effect and its time, for `wants_next_turn`."""
-        self._last_id, self._committed_s = effect.id, time.perf_counter()
+        self._committed_s = time.perf_counter()
+        self._last_id = effect.id
 
     async def append_and_queue(self, entry: bytes) -> ApplyResult:
         """Append an effect and, in the same log record, queue for the write lease again."""
