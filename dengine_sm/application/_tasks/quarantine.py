@@ -56,7 +56,7 @@ class Quarantine:
         """The number of the newest task, and the elapsed time, when this node took the task lease.
         A task that was due then may have killed the previous holder.
         """
-        self._inherited = Counter[Lane]()
+        self._inherited: Counter[Lane] = Counter()
 
     def note_takeover(self, tasks: Tasks, now_ms: int) -> None:
         """Note that this node is about to take the task lease."""
@@ -86,7 +86,8 @@ class Quarantine:
         return parked
 
     def _suspects(self, tasks: Tasks) -> list[tuple[Any, StoredTask]]:
-        note, suspects = self.note, []
+        note = self.note
+        suspects: list[tuple[Any, StoredTask]] = []
         for key, (deaths, code) in [*note.deaths.items()]:
             if (stored := tasks.table_of(key).get(key)) is None or is_edited(stored, code):
                 note.forget(key)

@@ -63,7 +63,8 @@ class TaskLoop:
             if self._shared is not None and self._sentinel is None:
                 self._is_idle = asyncio.Event()
                 self._sentinel = loop.create_task(self._is_idle.wait(), name="dengine-sm-tasks")
-            self._running.add(task := loop.create_task(work()))
+            task = loop.create_task(work())
+            self._running.add(task)
             task.add_done_callback(self._forget)
 
         soon = loop.call_soon if running_loop() is loop else loop.call_soon_threadsafe

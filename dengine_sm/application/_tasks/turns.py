@@ -44,7 +44,8 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
         )
         if demand.concurrency is None:
             shared += demand.running
-            retries += demand.running * demand.is_retry
+            if demand.is_retry:
+                retries += demand.running
 
     candidates = []
     for position, demand in enumerate(demands):
@@ -59,7 +60,10 @@ def choose(demands: Sequence[Demand], now_ms: int) -> int | None:
 
     if not candidates:
         return None
-    if (limit := demands[best := min(candidates)[-1]].rate_limit) is None:
+
+    best = min(candidates)[-1]
+    limit = demands[best].rate_limit
+    if limit is None:
         return best
     return min(
         (turn, position)
