@@ -15,14 +15,12 @@ CONCRETE: dict[Any, type] = {
     **dict.fromkeys((abc.Mapping, abc.MutableMapping), dict),
     **dict.fromkeys((abc.Set, abc.MutableSet), set),
 }
+# In `typing`, the abstract set is `AbstractSet`; `typing.Set` is the built-in class.
+_TYPING_NAMES = {cls: "AbstractSet" if cls is abc.Set else cls.__name__ for cls in CONCRETE}
 _SPELLINGS = frozen_dates.SPELLINGS | {
     spelling: concrete.__name__
     for cls, concrete in CONCRETE.items()
-    # In `typing`, the abstract set is `AbstractSet`; `typing.Set` is the built-in class.
-    for spelling in (
-        f"collections.abc.{cls.__name__}",
-        f"typing.{'AbstractSet' if cls is abc.Set else cls.__name__}",
-    )
+    for spelling in (f"collections.abc.{cls.__name__}", f"typing.{_TYPING_NAMES[cls]}")
 }
 
 

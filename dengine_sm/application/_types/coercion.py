@@ -67,7 +67,8 @@ def coerced(type_: Type, value: Any) -> Any:
     if isinstance(type_, OneOf):
         for member in sorted(type_.parts, key=lambda part: type(value) not in part.classes):
             with suppress(TypeError):
-                call_codec(member).encode(converted := coerced(member, value))
+                converted = coerced(member, value)
+                call_codec(member).encode(converted)
                 return converted
 
     return value

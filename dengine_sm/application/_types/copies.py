@@ -191,7 +191,7 @@ class Copies:
         """For each class name, the user's line that first stored a record which the command had not
         read from the state.
         """
-        self.received = Counter[Value]()
+        self.received: Counter[Value] = Counter()
         """The values of unknown fields that a timer or task has received in its arguments, and has
         not passed on to another timer or task.
         """
@@ -255,7 +255,8 @@ class Copies:
         `Trace` values of `new`. With those values, the caller can look for less certain matches.
         """
         for record_shape, data, is_read in self.unindexed:
-            content, scalars = content_of(record_shape, data), [*_scalars(record_shape, data)]
+            content = content_of(record_shape, data)
+            scalars = [*_scalars(record_shape, data)]
             ids = record_shape.name, *(scalar for _, scalar in scalars if type(scalar) is int)
             traces = {content, *((record_shape.name, *scalar) for scalar in scalars)}
             if is_read:
@@ -266,7 +267,8 @@ class Copies:
                 self._built[content] = self._read.get(ids) if ids[1:] else None, traces
 
         self.unindexed.clear()
-        return self._built.get(content := content_of(shape, new), (None, {content}))
+        content = content_of(shape, new)
+        return self._built.get(content, (None, {content}))
 
     def note_warning(self, kind: WarningKind, cls: str, key: str, line: str | None = None) -> None:
         """Note a warning about the field `cls.key`, to be given if the command succeeds."""
@@ -292,7 +294,8 @@ class Copies:
     def insert(self, shape: RecordShape, new: Any, *, is_argument: bool = False) -> None:
         """Note that the command stores a constructed record where no stored record was before."""
         self._inserted.add(encode(new))
-        self._stored += [(shape, new)] * bool(self.put_back)
+        if self.put_back:
+            self._stored.append((shape, new))
         self._untraced.add(shape.name)
         if is_argument:
             self._arguments |= {content_of(shape, new), *_fields(shape, new)}
@@ -306,7 +309,9 @@ class Copies:
         notes warnings and errors; `require_kept` acts on them when the command ends.
         `has_read_old` says whether the command has read the overwritten record.
         """
-        self._stored += [(shape, new)] * bool(self.put_back)
+        if self.put_back:
+            self._stored.append((shape, new))
+
         for value in newer_values(shape, old) - newer_values(shape, new):
             # `new` has inherited the fields that its class lacks. So a value can only differ in a
             # field that the class has, and that an older caller has not sent.
@@ -367,7 +372,7 @@ class Copies:
                 raises, because the command can be repeated after the deploy.
         """
         balance = self.received.copy()
-        displaced_values = set[Value]()
+        displaced_values: set[Value] = set()
         for shape, old, new in rows if self.lines else ():
             was = _values_in(shape, old)
             now = _values_in(shape, new)
@@ -380,7 +385,8 @@ class Copies:
             if self._arguments and was:
                 self._note_resent(shape, old, new)
 
-        removed_values, similar_values = {*+balance}, set[Value]()
+        removed_values = {*+balance}
+        similar_values: set[Value] = set()
         for trace in self._inserted_traces:
             for values in self._traced.get(trace, ()):
                 similar_values |= values
@@ -431,7 +437,7 @@ class Copies:
         one, even if all its known fields differ. For each value, `balance` has the number of times
         that it was removed, minus the number of times that it was added.
         """
-        losses = Counter[tuple[str, str]]()
+        losses: Counter[tuple[str, str]] = Counter()
         for value, count in balance.items():
             losses[value[:2]] += count
         warned_fields = {field for _, field in self.pending_warnings}

@@ -43,7 +43,8 @@ def value_of(member: Any) -> Any:
 
 def classes_in(types: Iterable[Type]) -> list[Any]:
     """Return the enum classes within the given types, sorted by name."""
-    classes = {cls for type_ in types for part in type_.reachable() for cls in part.classes}
+    parts = [part for type_ in types for part in type_.reachable()]
+    classes = {cls for part in parts for cls in part.classes}
     return sorted((cls for cls in classes if issubclass(cls, Enum)), key=lambda cls: cls.__name__)
 
 
@@ -118,16 +119,15 @@ def ambiguous_in(type_: Type) -> list[Any]:
     For example, in `Priority | int` each member of the `IntEnum` `Priority` equals some `int`.
     """
     unions = [part for part in type_.reachable() if part.kind == "union"]
-    return [
-        member
-        for union in unions
-        for cls in classes_in([union])
-        if is_mixed(cls)
-        for base in _BASES
-        if issubclass(cls, base)
-        and sum(issubclass(member_class, base) for member_class in union.classes) > 1
-        for member in cls
-    ]
+    ambiguous: list[Any] = []
+    for union in unions:
+        mixed_classes = [cls for cls in classes_in([union]) if is_mixed(cls)]
+        for cls, base in product(mixed_classes, _BASES):
+            if not issubclass(cls, base):
+                continue
+            if sum(issubclass(member_class, base) for member_class in union.classes) > 1:
+                ambiguous.extend(cls)
+    return ambiguous
 
 
 def twins(value: Any, members: Sequence[Any]) -> list[Any]:

@@ -97,9 +97,9 @@ def _converted(fields: Fields, read: str = "v#", note: str = "", indent: int = 4
             step = ["try: v# = f#(v#)", f"except TypeError as exc: {note}(exc, p#); raise"]
         if test := _UNCHANGED.get(convert):
             step = [f"if not ({test}):", *(f"    {line}" for line in step)]
-        lines += [
-            line.replace("#", str(number)) for line in [f"v# = {read}"] * (read != "v#") + step
-        ]
+        if read != "v#":
+            step = [f"v# = {read}", *step]
+        lines += [line.replace("#", str(number)) for line in step]
     return ("\n" + " " * indent).join(lines) or "pass"
 
 

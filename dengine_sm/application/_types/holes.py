@@ -79,8 +79,14 @@ class Hole:
         # An `int` field also accepts a `bool`, but code does not test a number with `is True`.
         if int in classes:
             classes -= {bool}
-        members = [member for cls in classes if issubclass(cls, Enum) for member in cls]
-        return [*[None] * (NoneType in classes), *[True, False] * (bool in classes), *members]
+
+        values: list[object] = []
+        if NoneType in classes:
+            values.append(None)
+        if bool in classes:
+            values += [True, False]
+        values += [member for cls in classes if issubclass(cls, Enum) for member in cls]
+        return values
 
     @contextmanager
     def standing_in(self, value: object) -> Iterator[None]:
@@ -123,9 +129,10 @@ def codec_with(holes: Sequence[Hole], type_: Type, shape: Shape) -> Codec:
     `shape` must be newly parsed, because this function changes its nodes in place.
     """
     # The codec of a record includes those of its parts, so the innermost records come first.
+    innermost_first = sorted(holes, key=lambda hole: -len(hole.path))
     nodes = [
         (hole, node)
-        for hole in sorted(holes, key=lambda hole: -len(hole.path))
+        for hole in innermost_first
         for node in records_at(shape, hole.path[:-1])
         if node.name == hole.field.record.name and hole.field.key in node.fields
     ]

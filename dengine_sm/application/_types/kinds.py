@@ -61,7 +61,9 @@ class Scalar(Type):
 
     def __init__(self, cls: type, codec: Codec, *also: type) -> None:
         super().__init__(cls.__name__, *ACCEPTED.get(cls, [cls]), *also)
-        self.cls, self.kind, self._own_codec = cls, self.name, codec
+        self.cls = cls
+        self.kind = self.name
+        self._own_codec = codec
         # A decoded date may differ from the original: some zones become offsets, and the classes of
         # freezegun become plain ones.
         self._is_exact = cls in SCALARS and not issubclass(cls, date)
@@ -200,12 +202,14 @@ class Collection(Type):
         return Contents.listed_by(dict_contents if self.cls is dict else tuple)
 
     def _copier(self, round_trip: Convert) -> Convert:
-        cls, parts = self.cls, [part.copier for part in self.parts]
+        cls = self.cls
+        parts = [part.copier for part in self.parts]
         if cls not in (list, tuple):
             return round_trip
         if not self.is_open:
             return tuple_converter(parts, tuple, tuple, round_trip)
-        check, copy = self._check, parts[0]
+        check = self._check
+        copy = parts[0]
         return lambda given: cls([copy(item) for item in check(given)])
 
     def _described(self, seen: Graph) -> Shape:
@@ -220,7 +224,8 @@ class Collection(Type):
         if not is_other_tuple or not isinstance(stored, CollectionShape):
             return super()._merged(stored, place, merge)
 
-        parts, length = [*map(serialize_shape, stored.parts)], 0
+        parts = [*map(serialize_shape, stored.parts)]
+        length = 0
         if self.is_open and parts and all(part == parts[0] for part in parts):
             merge.changes.append(Change("widen", place, f"widens {stored} to {self}"))
             length = len(parts) if merge.is_pending else 0
@@ -242,7 +247,8 @@ class Collection(Type):
         codec = self.codec_of([part.graph_codec(stored, made) for part, stored in pairs])
 
         def encode_pending(value: Any) -> Any:
-            if len(data := codec.encode(value)) != shape.length:
+            data = codec.encode(value)
+            if len(data) != shape.length:
                 raise NotInForceError(f"a tuple of {len(data)} items")
             return data
 
@@ -250,7 +256,8 @@ class Collection(Type):
 
     def codec_of(self, parts: list[Codec]) -> Codec:
         """Return the codec of the collection, given the codecs of its parts."""
-        cls, check = self.cls, self._check
+        cls = self.cls
+        check = self._check
         if cls is dict:
             key, value = parts
 
@@ -270,7 +277,8 @@ class Collection(Type):
                 lambda data: {key.decode(k): value.decode(v) for k, v in map(array, array(data))},
             )
 
-        is_open, is_ordered = self.is_open, cls in (list, tuple)
+        is_open = self.is_open
+        is_ordered = cls in (list, tuple)
 
         def counted(items: Any) -> Any:
             if len(items) != len(parts):
@@ -336,9 +344,11 @@ class Document(Type):
             return {"j": copied_json(value)} if type(value) is dict else copied_json(value)
 
         def decode(data: Any) -> Any:
-            if type(data) is dict and (data.keys() != {"j"} or type(data := data["j"]) is not dict):
+            if type(data) is not dict:
+                return copied_json(data)
+            if data.keys() != {"j"} or type(data["j"]) is not dict:
                 raise TypeError("expected a JSON value, observed a record")
-            return copied_json(data)
+            return copied_json(data["j"])
 
         return Codec(encode, decode)
 
@@ -430,7 +440,8 @@ class OneOf(Type):
             name: member.graph_codec(shape.members[name], made)
             for name, member in self.members.items()
         }
-        bare, pending = shape.bare, shape.pending
+        bare = shape.bare
+        pending = shape.pending
 
         def members_for(cls: type) -> list[str]:
             members = self.members
@@ -470,10 +481,12 @@ class OneOf(Type):
         def decode(data: Any) -> Any:
             if data is None and NONE in codecs:
                 return None
-            if type(data) is dict and len(data) == 1 and str(tag := [*data][0])[:1] == "|":  # noqa: RUF015 - one key
-                if tag[1:] not in codecs:
-                    raise TypeError(f"expected {self}, observed {tag[1:]!r:.80}")
-                return codecs[tag[1:]].decode(data[tag])
+            if type(data) is dict and len(data) == 1:
+                (tag,) = data
+                if str(tag)[:1] == "|":
+                    if tag[1:] not in codecs:
+                        raise TypeError(f"expected {self}, observed {tag[1:]!r:.80}")
+                    return codecs[tag[1:]].decode(data[tag])
             return codecs[bare].decode(data) if bare else self._only_fit(codecs, data)
 
         def identify(value: Any) -> Any:

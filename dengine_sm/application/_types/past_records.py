@@ -198,5 +198,6 @@ def _noted_by(origins: Origins) -> Iterator[Origins]:
 
 
 def _codec_of(type_: Type, shape: StoredShape) -> Codec:
-    merged = type_.merged(shape, "", merge := Merge())
+    merge = Merge()
+    merged = type_.merged(shape, "", merge)
     return call_codec(type_) if merge.problems else type_.codec(merged)

@@ -166,8 +166,10 @@ def builder_of(cls: Any) -> Callable[[dict[str, Any], Sequence[str]], Any]:
 
     No validator runs. `model_construct` is not used, because it would run `model_post_init`.
     """
-    new, assign = object.__new__, object.__setattr__
-    private_names, is_root = [*cls.__private_attributes__], cls.__pydantic_root_model__
+    new = object.__new__
+    assign = object.__setattr__
+    private_names = [*cls.__private_attributes__]
+    is_root = cls.__pydantic_root_model__
 
     def build(values: dict[str, Any], unset: Sequence[str]) -> Any:
         model = new(cls)

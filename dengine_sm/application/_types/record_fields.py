@@ -39,14 +39,11 @@ def records_in(type_: Type, path: Sequence[str] = ()) -> list[Structure]:
     For a field `list[User | None]`, that is the type of `User`. With an empty path, the records are
     looked for in `type_` itself.
     """
-    return [
-        part
-        for start in types_at(type_, path)
-        for part in closure(
-            start, lambda inner: () if isinstance(inner, Structure) else inner.parts
-        )
-        if isinstance(part, Structure)
-    ]
+    records: list[Structure] = []
+    for start in types_at(type_, path):
+        reached = closure(start, lambda inner: () if isinstance(inner, Structure) else inner.parts)
+        records += [part for part in reached if isinstance(part, Structure)]
+    return records
 
 
 def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
@@ -84,8 +81,8 @@ def _counterparts(old: Type, new: Type) -> list[tuple[Structure, Structure]]:
     A record without a namesake is paired with every outermost record of `new`.
     """
     successors = records_in(new)
-    return [
-        (before, after)
-        for before in records_in(old)
-        for after in [record for record in successors if record.name == before.name] or successors
-    ]
+    pairs: list[tuple[Structure, Structure]] = []
+    for before in records_in(old):
+        namesakes = [record for record in successors if record.name == before.name]
+        pairs += [(before, after) for after in namesakes or successors]
+    return pairs

@@ -80,12 +80,15 @@ def arguments_in(
     If a record's data has fewer or more fields than its class, or `resembled` has items, the result
     is an `OlderArguments`, which has the details.
     """
-    tokens = INCOMPLETE.set(incomplete := Incomplete()), _CARRIERS.set(carriers := list[Carrier]())
+    incomplete: Incomplete = {}
+    carriers: list[Carrier] = []
+    incomplete_token = INCOMPLETE.set(incomplete)
+    carriers_token = _CARRIERS.set(carriers)
     try:
         args = decode(values)
     finally:
-        INCOMPLETE.reset(tokens[0])
-        _CARRIERS.reset(tokens[1])
+        INCOMPLETE.reset(incomplete_token)
+        _CARRIERS.reset(carriers_token)
 
     if incomplete or carriers or resembled:
         args = OlderArguments(args)
@@ -183,7 +186,8 @@ class Origins:
         number = data.get(ORIGIN)
         if number is None:
             number = self._numbers.setdefault(encode(data), len(self._data))
-            self._data += [data] * (number == len(self._data))
+            if number == len(self._data):
+                self._data.append(data)
             self.copies.unindexed.append((shape, data, True))
         self._records[id(record)] = record, number, shape
 
@@ -264,7 +268,8 @@ class Origins:
         record that is passed on as an argument, such as to a timer or task, and has to keep these
         fields.
         """
-        values, unset = {**shape.fills, **origin}, {*data.get(UNSET, ())}
+        values = {**shape.fills, **origin}
+        unset = {*data.get(UNSET, ())}
         for key, stored in shape.unknown_shapes.items():
             if key in values:
                 if self.carried.setdefault(cls, {}).setdefault(key, stored) != stored:

@@ -89,7 +89,8 @@ def exclusions_of(cls: Any, hints: Mapping[str, Any]) -> dict[str, Callable[[Any
 def _argument(cls: Any, field: Any) -> str | None:
     """Return the name of the constructor's argument for a field; None if it has `init=False`."""
     info = _pydantic_field(cls, field.name) or field
-    if type(alias := getattr(info, "validation_alias", None)) is not str:
+    alias = getattr(info, "validation_alias", None)
+    if type(alias) is not str:
         alias = getattr(info, "alias", None)
     return (alias or field.name) if field.init else None
 
@@ -164,7 +165,8 @@ def caches_hash(cls: Any) -> bool:
 
 def builder_of(cls: Any) -> Callable[[Mapping[str, Any]], Any]:
     """Return a function that makes a record from its fields, without validators or converters."""
-    new, assign = object.__new__, object.__setattr__
+    new = object.__new__
+    assign = object.__setattr__
     has_cache = caches_hash(cls)
 
     def build(values: Mapping[str, Any]) -> Any:
@@ -232,7 +234,12 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
     fields = _fields(cls)
     names = [field.name for field in fields]
     has_converter = any(getattr(field, "converter", None) for field in fields)
-    arguments = {argument: field.name for field in fields if (argument := _argument(cls, field))}
+
+    arguments: dict[str, str] = {}
+    for field in fields:
+        if argument := _argument(cls, field):
+            arguments[argument] = field.name
+
     may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
     is_of_pydantic = is_pydantic(cls)
 

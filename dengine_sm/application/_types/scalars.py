@@ -98,7 +98,8 @@ def checker(*classes: type) -> Callable[[Any], Any]:
 
     The function returns the value, or raises TypeError. Freezegun's dates count as plain ones.
     """
-    accepted, name = frozenset(classes), classes[0].__name__
+    accepted = frozenset(classes)
+    name = classes[0].__name__
 
     def check(value: Any) -> Any:
         if type(value) in accepted or plain_class(type(value)) in accepted:

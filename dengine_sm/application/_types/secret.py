@@ -52,7 +52,7 @@ def secret_parts(hint: Any) -> list[str]:
     "orders key" and "orders" for the row `SECRETS`.
     """
     if getattr(concrete_origin(hint), "__name__", "") not in ("dict", "Table"):
-        return ["", " key"] * has_secret(hint)
+        return ["", " key"] if has_secret(hint) else []
     return [
         suffix
         for suffix, part_hint in zip((" key", ""), get_args(hint), strict=False)

@@ -253,8 +253,10 @@ def member_in(data: Any, bare: str | None) -> tuple[str | None, Any]:
     For example, `{"|int": 5}` gives `("int", 5)`. Data without such a tag belongs to the member
     named `bare`, and None gives `(None, None)`.
     """
-    if type(data) is dict and len(data) == 1 and str(tag := next(iter(data)))[:1] == "|":
-        return tag[1:], data[tag]
+    if type(data) is dict and len(data) == 1:
+        (tag,) = data
+        if str(tag)[:1] == "|":
+            return tag[1:], data[tag]
     return None if data is None else bare, data
 
 
@@ -266,7 +268,9 @@ def _annotation(shape: Shape, within: tuple[Shape, ...]) -> str:
     parts = [_annotation(part, (*within, shape)) for part in shape.inner()]
     if isinstance(shape, UnionShape):
         return " | ".join(parts)
-    return f"{shape.name}[{', '.join(parts + ['...'] * (shape.kind == 'tuple of any'))}]"
+    if shape.kind == "tuple of any":
+        parts.append("...")
+    return f"{shape.name}[{', '.join(parts)}]"
 
 
 def _class_for(stored: StoredShape) -> type[Shape]:

@@ -124,7 +124,7 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
         ValueError: no sort key begins there.
     """
     if keys[at : at + 1] == TUPLE:
-        items = list[Parsed]()
+        items: list[Parsed] = []
         at = at + 1
         while keys[at : at + 1] != b"\0":
             item, at = parse(keys, at)
@@ -145,7 +145,7 @@ def parse(keys: bytes, at: int = 0) -> tuple[Parsed, int]:
 def first_bytes(cls: type) -> bytes:
     """Return all possible first bytes of the sort keys of values that are comparable with `cls`."""
     starts = next((first for base, first in _FIRST_BYTES if issubclass(cls, base)), b"")
-    return starts + b"\x40" * issubclass(cls, Enum)
+    return starts + b"\x40" if issubclass(cls, Enum) else starts
 
 
 def joined(parsed: Parsed) -> bytes:

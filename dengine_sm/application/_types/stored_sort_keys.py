@@ -134,7 +134,9 @@ class Tuples:
     def _among(cls, shapes: Sequence[Shape], values: SortValues, depth: int = 0) -> Tuples | None:
         candidates = []
         for shape in shapes if depth < _DEEPEST else ():
-            names, fills, inner = tuple[str, ...](), {}, [*shape.inner()]
+            names: tuple[str, ...] = ()
+            fills: dict[str, Parsed] = {}
+            inner = [*shape.inner()]
             if isinstance(shape, RecordShape):
                 names = tuple(shape.order)
                 inner = [shape.fields[name] for name in shape.order]
@@ -190,7 +192,9 @@ class Tuples:
         return target.refit(item, other) if target and (other or source is None) else item
 
     def _item(self, at: int) -> Tuples | None:
-        return self.parts[0] if self.is_open else self.parts[at] if at < len(self.parts) else None
+        if self.is_open:
+            return self.parts[0]
+        return self.parts[at] if at < len(self.parts) else None
 
     def all(self) -> Iterator[Tuples]:
         """Yield this tuple, and those within it."""

@@ -43,7 +43,8 @@ def kept(shape: Shape, new: Any, old: Any) -> Any:
         return None
 
     if isinstance(shape, UnionShape):
-        (name, data), (old_name, old_data) = member_in(new, shape.bare), member_in(old, shape.bare)
+        name, data = member_in(new, shape.bare)
+        old_name, old_data = member_in(old, shape.bare)
         merged = kept(shape.members[name or ""], data, old_data if name == old_name else None)
         return merged if data is new else {f"|{name}": merged}
 

@@ -157,7 +157,7 @@ class _Reader:
         self._model: Any = None
         """The pydantic model whose field is being read, if any."""
         self._known: list[tuple[Any, Type]] = []  # not a dict, since a hint may be unhashable
-        self._variants = Counter[Any]()
+        self._variants: Counter[Any] = Counter()
 
     @contextmanager
     def noting_problems(self) -> Iterator[None]:
@@ -273,7 +273,8 @@ class _Reader:
     def _union(self, hints: Sequence[Any]) -> Type:
         members: list[tuple[Any, Type]] = []
         for hint in (unqualified(hint)[0] for hint in hints):
-            part, is_new_type = self.read(hint), hasattr(hint, "__supertype__")
+            part = self.read(hint)
+            is_new_type = hasattr(hint, "__supertype__")
             candidates = [(hint, part)]
             if isinstance(part, OneOf) and not is_new_type:  # an alias of a union
                 candidates = [*zip(part.annotations, part.parts, strict=True)]

@@ -54,7 +54,7 @@ def widened(kind: str, data: Any) -> Any:
 def narrowed(shape: Shape, value: Any) -> Any:
     """Return the value of the narrower `shape` that equals `value`, or raise TypeError."""
     kind = shape.value_kind
-    candidates = list[Any]()
+    candidates: list[Any] = []
     if isinstance(shape, ChoiceShape) and kind == "literal":
         candidates = _choices(shape)
     elif kind == "bool":

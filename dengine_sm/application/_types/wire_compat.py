@@ -117,7 +117,8 @@ def canonical(type_: Type, data: Any, tags: list[str]) -> Any:
     if isinstance(type_, OneOf):
         name, inner = member_in(data, type_.only)
         if name in type_.members:
-            tags += [name] * (inner is not data)
+            if inner is not data:
+                tags.append(name)
             return canonical(type_.members[name], inner, tags)
     if isinstance(type_, Scalar):
         is_number = type_.kind in ("bool", "int", "float", "Decimal")
