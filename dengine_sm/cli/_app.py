@@ -175,9 +175,10 @@ def _sections(group: CommandGroup) -> dict[str, list[tuple[str, str]]]:
     # no plugin is loaded, and the summaries come from `_index`.
     own_packages = {"dengine_sm", *(f"dengine_sm_{name}" for name in bundled_plugins())}
     entry_points = installed_entry_points("dengine_sm")
-    if third_party := {
+    third_party = {
         point.name for point in entry_points if point.module.partition(".")[0] not in own_packages
-    }:
+    }
+    if third_party:
         from dengine_sm.plugins import CliCommand, installed
 
         plugins = [

@@ -233,7 +233,9 @@ def verify(
 
     problems = 0
     for finding in findings:
-        problems += finding.problem is not None
+        if finding.problem is not None:
+            problems += 1
+
         name = as_typed(finding.path)
         problem = finding.problem and as_typed(finding.problem)
         last = finding.last and finding.last.index
@@ -282,7 +284,8 @@ def _print_extent(installer: Installer | None, as_json: bool) -> None:
     elif not (count := len(installer.installed)):
         text += ": there is no snapshot to install"
     else:
-        text = f"{installer.source.name!r} has installed {count} snapshot{'s' * (count > 1)}"
+        snapshots = "snapshots" if count > 1 else "snapshot"
+        text = f"{installer.source.name!r} has installed {count} {snapshots}"
         for index, format in installer.skipped.items():
             text += f"\nthe older snapshot at entry {index} needs code that reads {format!r}"
     if not as_json:
@@ -490,7 +493,9 @@ def keep_backup(target: Target, where: str | None, as_json: bool) -> None:
     writer. Exit code 3 if the backup has a commit that the directory does not have.
     """
     shared = {Kind.LOG: "it has no continuous backup; use: dengine-sm backup FILE --target {0}"}
-    (data := target.require(Kind.DIRECTORY, advice=shared).data()).require_data()
+    data = target.require(Kind.DIRECTORY, advice=shared).data()
+    data.require_data()
+
     name, index = keep_backup_of(data.path, target.config({"backup.target": where}).backup)
     facts = {"data_dir": as_typed(data.path), "backup": name, "shipped_index": index}
     text = f"{as_typed(data.path)}: continues the backup {name} after entry {index} when it starts"
