@@ -56,13 +56,15 @@ def to_log(
         # The directory's lock keeps nodes out until the file `MOVED` is written.
         directory.open_to_read()
         source = InDirectory(data_dir, is_copied=True)
-        last_index, earlier_move = range_of(source, None, None).last.index, _note_in(data_dir)
+        last_index = range_of(source, None, None).last.index
+        earlier_move = _note_in(data_dir)
 
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
         may_create = config.log.create and earlier_move is None
         with on_servers(config, scratch, may_create=may_create, may_be_filling=True) as log:
-            name, identity = log.name, log.identity
+            name = log.name
+            identity = log.identity
             if earlier_move is not None and earlier_move.get("log") != identity:
                 raise StorageError(
                     f"{data_dir}: belongs to a move with another log, so its data may be outdated "
@@ -87,7 +89,8 @@ def to_log(
 
         # `MOVED` is written before the seed, so that the directory and the log never accept writes
         # at the same time.
-        last, checksum = snapshot.metadata.last_included, snapshot.metadata.checksum.hex()
+        last = snapshot.metadata.last_included
+        checksum = snapshot.metadata.checksum.hex()
         reason = (
             f"its data is moved to {name}: connect to that URL. If 'dengine-sm move' has not "
             f"finished, repeat it. To use this old copy again, delete the file {MOVED}"
@@ -210,7 +213,8 @@ def _note(data_dir: Path, reason: str, **facts: object) -> None:
 
 def _note_in(data_dir: Path) -> dict[str, Any] | None:
     """Return the JSON in the file `MOVED`: None without that file, and `{}` if it is damaged."""
-    if not (path := data_dir / MOVED).exists():
+    path = data_dir / MOVED
+    if not path.exists():
         return None
     with suppress(StorageError, ValueError, IndexError):
         return dict(json.loads(read_file(path).splitlines()[-1]))

@@ -291,7 +291,8 @@ async def _from_state(
         path = work.path / path.name
 
     try:
-        await in_thread((machine := source.create(path)).start)
+        machine = source.create(path)
+        await in_thread(machine.start)
     except CorruptionError as exc:
         if work is not directory or not is_in_files:
             raise
@@ -300,9 +301,11 @@ async def _from_state(
         logger.warning(
             "checking a copy of the state, since it does not open: %s", source.mask(str(exc))
         )
-        (copy := await in_thread(directory.new_state, source.discard)).rmdir()
+        copy = await in_thread(directory.new_state, source.discard)
+        copy.rmdir()
         await in_thread(copy_files, path, copy)
-        await in_thread((machine := source.create(copy)).start)
+        machine = source.create(copy)
+        await in_thread(machine.start)
 
     table = SessionTable(directory.sessions)
     last = machine.last_applied().index
@@ -370,7 +373,8 @@ async def _replay_custom(
     """
     if machine.last_applied() == LogId.ZERO:
         payloads = (payload for block in read_sound(directory.log, 1) for payload in block.payloads)
-        versions.begin(change.old if (change := first_change(payloads)) else None)
+        change = first_change(payloads)
+        versions.begin(change.old if change else None)
 
     may_omit_values = Capabilities.of(machine, source.name).limit_answers is not None
     with temporary_directory() as scratch:

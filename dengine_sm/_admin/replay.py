@@ -105,7 +105,8 @@ def replay_answers(
         ConfigError: the code is no custom state machine, or not the one of this data.
         StorageError, SnapshotError, CommitLogError: the history cannot be read or loaded.
     """
-    if not traits_of(sample := source.sample()).is_versioned_by_node:
+    sample = source.sample()
+    if not traits_of(sample).is_versioned_by_node:
         raise ConfigError(
             f"--replay: {source.name!r} is no custom state machine, so edited code cannot change "
             "what its log means; to check the deploy of a Machine, use 'dengine-sm plan'"
@@ -165,7 +166,8 @@ class _Replay:
         if (start := self._first_start(starts)) is None:
             return outcome
 
-        self._skipped_to, snapshot = start.index, self._snapshot_at(start)
+        snapshot = self._snapshot_at(start)
+        self._skipped_to = start.index
         self._versions.begin(self._format_at(start))
         sessions = SessionTable(sessions_in(snapshot.directory) if snapshot else b"")
         with (
@@ -258,7 +260,9 @@ class _Replay:
                 continue
 
             outcome.replayed += 1
-            outcome.without_value += answer == NO_VALUE or (self._may_omit and self._notes is None)
+            if answer == NO_VALUE or (self._may_omit and self._notes is None):
+                outcome.without_value += 1
+
             recorded_answer = (
                 self._notes.answer_to(index, times, command)
                 if self._notes and is_own_format
@@ -296,7 +300,8 @@ def _kind_of(checksum: int) -> int:
 def _started(source: MachineSource, directory: Path) -> Iterator[StateMachine]:
     make_directory(directory)
     source.claim(directory)
-    (machine := source.for_node(directory)).start()
+    machine = source.for_node(directory)
+    machine.start()
     try:
         yield machine
     finally:

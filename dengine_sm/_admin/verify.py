@@ -82,7 +82,8 @@ def check_backup(backup: ByteStream, installer: Installer | None = None) -> Snap
     """
     if installer:
         with temporary_directory() as scratch:
-            installer.install(snapshot := unpack_backup(backup, scratch))
+            snapshot = unpack_backup(backup, scratch)
+            installer.install(snapshot)
             return snapshot.metadata
     return check_archive(backup)
 
