@@ -148,12 +148,14 @@ class Catalog:
         With `omits_old_branches`, the list reaches back no further than the branch that has the
         newest whole snapshot.
         """
-        spans = [Span(branch := self.branch(number), self.listings[number], None)]
+        branch = self.branch(number)
+        spans = [Span(branch, self.listings[number], None)]
         with suppress(*LOST):
             while branch.continues_parent and branch.parent in self.listings:
                 if omits_old_branches and self.newest_whole(spans[0]) is not None:
                     break
-                fork, branch = branch.fork, self.branch(branch.parent)
+                fork = branch.fork
+                branch = self.branch(branch.parent)
                 spans.insert(0, Span(branch, self.listings[branch.number], fork))
         return spans
 

@@ -88,7 +88,8 @@ class Downloads:
         """Return the verified content of a log range, from the cache or else from the target."""
         if self._file and name in self._kept:
             return os.pread(self._file.fileno(), *self._kept[name])
-        self._keep(name, content := self._take(name))
+        content = self._take(name)
+        self._keep(name, content)
         return content
 
     def _keep(self, name: str, content: bytes) -> None:

@@ -67,8 +67,10 @@ def _snapshots_behind(catalog: Catalog, newest: int) -> Iterator[tuple[int, int]
         parent = number - 1
         fork = None
         with suppress(*LOST):
-            if (branch := catalog.branch(number)).parent:
-                parent, fork = branch.parent, branch.fork
+            branch = catalog.branch(number)
+            if branch.parent:
+                parent = branch.parent
+                fork = branch.fork
 
 
 def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> list[list[str]]:
@@ -77,7 +79,11 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
     The caller deletes the groups in order, beginning with the manifests. An interrupted deletion
     then leaves no snapshot in the backup whose later log entries are missing.
     """
-    manifests, first_ranges, ranges_and_parts, records = groups = [list[str]() for _ in range(4)]
+    manifests: list[str] = []
+    first_ranges: list[str] = []
+    ranges_and_parts: list[str] = []
+    records: list[str] = []
+
     for number, listing in catalog.listings.items():
         if number > branch:
             break
@@ -125,7 +131,7 @@ def before(target: BackupTarget, catalog: Catalog, branch: int, index: int) -> l
             records += [layout.closing_name(number, closing) for closing in listing.closings]
             records.append(layout.branch_name(number))
 
-    return groups
+    return [manifests, first_ranges, ranges_and_parts, records]
 
 
 def orphans(
@@ -136,7 +142,7 @@ def orphans(
     No upload may be under way in that branch, because its parts would look abandoned too.
     """
     listing = catalog.listings[branch]
-    names = list[str]()
+    names: list[str] = []
     for index, group in groupby(listing.parts, itemgetter(0)):
         parts = {name for _, name in group}
         copies = listing.copies.get(index, [])

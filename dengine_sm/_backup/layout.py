@@ -237,7 +237,8 @@ def branch_name(branch: int) -> str:
 
 def range_name(branch: int, first_index: int, last_index: int = 0) -> str:
     """Return the name of a log range; only a merged range has its last index in its name."""
-    return f"log/{branch:08}/{first_index:020}" + f"-{last_index:020}" * bool(last_index)
+    suffix = f"-{last_index:020}" if last_index else ""
+    return f"log/{branch:08}/{first_index:020}{suffix}"
 
 
 def end_name(branch: int, last_index: int) -> str:
@@ -268,7 +269,8 @@ def list_closings(target: BackupTarget, branch: int) -> Sequence[str]:
 
 def manifest_name(branch: int, index: int, copy: int = 0) -> str:
     """Return the name of a manifest; `copy` counts the earlier uploads of the same snapshot."""
-    return f"snapshots/{branch:08}/{index:020}" + f"-{copy:08}" * bool(copy)
+    suffix = f"-{copy:08}" if copy else ""
+    return f"snapshots/{branch:08}/{index:020}{suffix}"
 
 
 def new_parts_prefix(branch: int, index: int) -> str:
@@ -290,7 +292,11 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
     """Group sorted object names by branch, oldest branch first; unknown names are left out."""
     listings: dict[int, Listing] = defaultdict(Listing)
     for name in names:
-        match (parsed := _NAME.fullmatch(name)) and parsed.groups():
+        parsed = _NAME.fullmatch(name)
+        if parsed is None:
+            continue
+
+        match parsed.groups():
             case ("branches", branch, None, None, None):
                 listings[int(branch)].has_record = True
             case ("log", branch, str(index), None, None):
@@ -463,12 +469,13 @@ def write_range(
     """
     first_index = blocks[0].first_index
     content = encode_range(blocks)
-    names = []
+    names: list[str] = []
     stored = content
     if len(content) > _INLINE_BYTES:
         starts = range(0, len(content), PART_BYTES)
         parts = Parts(new_parts_prefix(branch, first_index), len(starts))
-        for name, offset in zip(names := parts.names(), starts, strict=True):
+        names = parts.names()
+        for name, offset in zip(names, starts, strict=True):
             write_object(target, name, content[offset : offset + PART_BYTES])
         stored = encode(attrs.asdict(parts))
 
@@ -488,7 +495,9 @@ def _parts_in(stored: bytes) -> list[str]:
 
 def read_content(target: BackupTarget, name: str) -> tuple[bytes, list[str]]:
     """Download a log range; return its content, and its parts' names if it is stored in parts."""
-    if names := _parts_in(content := read_object(target, name)):
+    content = read_object(target, name)
+    names = _parts_in(content)
+    if names:
         content = b"".join(read_object(target, part) for part in names)
     return content, names
 

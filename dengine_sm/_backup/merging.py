@@ -73,11 +73,14 @@ class Merger:
             size_bytes += PART_BYTES if is_large else extent.size_bytes
             if group and (extent.first != reach + 1 or size_bytes > PART_BYTES):
                 self._known.release(self._replace(group, covered))
-                self.settled, group, covered = reach, {}, []
+                self.settled = reach
+                group = {}
+                covered = []
                 size_bytes = PART_BYTES if is_large else extent.size_bytes
                 yield
 
-            group[log_range], reach = extent, extent.last
+            group[log_range] = extent
+            reach = extent.last
 
         self._replace(_youngest(group), covered)
 
@@ -94,8 +97,11 @@ class Merger:
         The ranges of `group` are then deleted. So are the `covered` ranges, which an interrupted
         earlier merge has copied but not deleted.
         """
-        names, extents = [*map(self._name, group)], [*group.values()]
-        kept, replaced = "".join(names[:1]), [*map(self._name, covered)]
+        names = [*map(self._name, group)]
+        extents = [*group.values()]
+        kept = names[0] if names else ""
+        replaced = [*map(self._name, covered)]
+
         if len(names) > 1:
             content = layout.join_ranges(
                 self._known.content(self._target, source) for source in names
@@ -118,10 +124,12 @@ def _youngest(group: dict[Range, Extent]) -> dict[Range, Extent]:
     before that, going back until one is larger than all chosen ranges together. It is empty if
     fewer than `LEAST_SHIPMENTS` ranges were never merged.
     """
-    if len(shipped := [log_range for log_range in group if not log_range.last]) < LEAST_SHIPMENTS:
+    shipped = [log_range for log_range in group if not log_range.last]
+    if len(shipped) < LEAST_SHIPMENTS:
         return {}
 
-    items, size_bytes = [*group.items()], 0
+    items = [*group.items()]
+    size_bytes = 0
     start = len(items)
     while start and (
         items[start - 1][0] >= shipped[0] or items[start - 1][1].size_bytes <= size_bytes

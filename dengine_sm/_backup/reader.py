@@ -116,7 +116,7 @@ class InContinuousBackup:
         self._target = RetryingTarget(target, RealClock(), lambda: READ_S, time.sleep)
         self._downloads = Downloads(self._target, scratch)
         self.omits_old_branches = omits_old_branches
-        self._known = dict[str, Any]()
+        self._known: dict[str, Any] = {}
         self._show(names, number)
 
     def _settled(self, names: Sequence[str]) -> Sequence[str]:
@@ -138,7 +138,8 @@ class InContinuousBackup:
 
         If `number` is None, the current branch is selected.
         """
-        self._listings = layout.by_branch(names := self._settled(names))
+        names = self._settled(names)
+        self._listings = layout.by_branch(names)
         self.catalog = Catalog(self._target, self._listings, self._known)
         self.numbers = [*self._listings]
         if not self.numbers:
@@ -177,7 +178,8 @@ class InContinuousBackup:
         it is chosen instead.
         """
         for number in reversed(self.numbers[1:]):
-            last = (spans := self._lineage(number))[-1]
+            spans = self._lineage(number)
+            last = spans[-1]
             has_shipped = last.listing.reach or last.least_end > last.branch.start.index
             if has_shipped or last.branch.continues_parent:
                 return spans
@@ -387,7 +389,7 @@ class InContinuousBackup:
         has the entry.
         """
         number = span.branch.number
-        errors = dict[layout.Range, Exception | None]()
+        errors: dict[layout.Range, Exception | None] = {}
         listing = span.listing
         prefix = f"log/{number:08}/"
 
@@ -406,9 +408,8 @@ class InContinuousBackup:
                 except LOST as exc:
                     errors[log_range] = exc
                     continue
-                if (blocks := layout.decode_range(content, log_range.first))[
-                    -1
-                ].last_id.index >= index:
+                blocks = layout.decode_range(content, log_range.first)
+                if blocks[-1].last_id.index >= index:
                     return blocks
                 errors[log_range] = None
 
@@ -452,7 +453,9 @@ class InContinuousBackup:
 
         Such an upload is under way or was interrupted, or its manifest is lost.
         """
-        listing, names = self._listings[number := self.branch.number], set()
+        number = self.branch.number
+        listing = self._listings[number]
+        names: set[str] = set()
         for index, part in listing.parts:
             if index not in listing.snapshots:
                 with suppress(*DAMAGE):  # a large range has parts too
@@ -472,7 +475,8 @@ def _some(numbers: list[int]) -> str:
 def _unpack(archive: ByteStream, directory: Path) -> PublishedSnapshot:
     store = SnapshotStore(directory)
     store.open()
-    receive_files(archive, written := store.new_directory("restored"))
+    written = store.new_directory("restored")
+    receive_files(archive, written)
     metadata = describe(written).metadata
     check_known(metadata.format)
     return store.publish(written, metadata)

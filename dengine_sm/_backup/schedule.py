@@ -39,10 +39,10 @@ all. With twice as many objects, the time between two checks doubles. Only a bac
 ranges were never merged is likely to have that many.
 """
 RETRY_UPKEEP_S = 30.0
-CLOSE_S, BRIEF_CLOSE_S = 10.0, 1.0
-"""How long a stopping node waits for its backup. The brief time applies during an outage, and to
-work that can be left to the node's next start.
-"""
+CLOSE_S = 10.0
+"""How long a stopping node waits for its backup."""
+BRIEF_CLOSE_S = 1.0
+"""Replaces `CLOSE_S` during an outage, and for work that can be left to the node's next start."""
 _POLL_S = 0.05
 
 logger = logging.getLogger("dengine_sm.backup")
@@ -97,7 +97,8 @@ class Schedule:
 
         With `erases`, that step also deletes the history before the newest snapshot.
         """
-        self._flushes.append((erases, done := Future[Exception | None]()))
+        done: Future[Exception | None] = Future()
+        self._flushes.append((erases, done))
         self.wake.set()
         return done
 
@@ -141,7 +142,8 @@ class Schedule:
 
         A failure loses no commit, because that node then replays the log.
         """
-        rounds, bytes_since = self._rounds, self._node.log.bytes_since
+        rounds = self._rounds
+        bytes_since = self._node.log.bytes_since
 
         def while_awaited(request: Callable[[], T]) -> T:
             rounds.require_wanted()
@@ -189,7 +191,9 @@ class Schedule:
         if not writer.is_restorable:  # the round may have taken the branch's first snapshot
             snapshot, index = self._newest()
 
-        least_index = writer.branch.start.index + writer.has_start
+        least_index = writer.branch.start.index
+        if writer.has_start:
+            least_index += 1
         if not max(least_index, writer.snapshot + 1) <= index <= writer.end:
             snapshot = None
 
@@ -202,7 +206,8 @@ class Schedule:
                     rounds.fence(0)
             rounds.give_up(exc)
         except Exception as exc:
-            self._merging, self._check_due_s = None, -math.inf
+            self._merging = None
+            self._check_due_s = -math.inf
             # The node may have deleted the snapshot meanwhile, because it has newer snapshots.
             is_replaced = snapshot is not None and not snapshot.directory.exists()
             if not erases and (is_replaced or isinstance(exc, OutdatedError)):
@@ -230,7 +235,8 @@ class Schedule:
         if keeper is None or keeper.branch != writer.branch:
             target = rounds.target.through(self._request)
             keeper = self._keeper = Keeper(target, rounds, writer, self._clock.wall)
-            self._merging, is_check = None, is_check or self._closing_s == math.inf
+            self._merging = None
+            is_check = is_check or self._closing_s == math.inf
 
         if snapshot and not self.is_checked and writer.is_restorable:
             # The check comes first, because it tells whether a stopping node has to wait for the
@@ -239,7 +245,8 @@ class Schedule:
         if snapshot and snapshot.metadata.last_included.index > writer.snapshot:
             self._upload(keeper, snapshot)
 
-        if is_check := is_check or snapshot is not None or erased is not None:
+        is_check = is_check or snapshot is not None or erased is not None
+        if is_check:
             self._heal(keeper)
             if erased is not None:
                 keeper.erase_before(erased)
@@ -295,7 +302,8 @@ class Schedule:
         self._owes_expiry = (
             self._owes_expiry or index > previous or not self._writer(keeper).snapshot
         )
-        self._writer(keeper).snapshot, self.is_overdue = index, False
+        self._writer(keeper).snapshot = index
+        self.is_overdue = False
         self._rounds.run(self._clock.now(), is_urgent=True)
 
     def _heal(self, keeper: Keeper) -> None:
@@ -304,14 +312,16 @@ class Schedule:
         for is_first in True, False:
             self._merging = None
             health = keeper.check(self._writer(keeper), self._is_late)
-            self.is_checked, self.is_overdue = True, health.wants_snapshot and is_first
+            self.is_checked = True
+            self.is_overdue = health.wants_snapshot and is_first
             self._is_renewing = self._is_renewing or self.is_overdue
             self._check_due_s = self._clock.now() + CHECK_S * max(
                 1, keeper.count / _NAMES_PER_CHECK
             )
             if health.loss:
                 text = f"{rounds.note.target}: cannot be restored until it has a new snapshot"
-                rounds.shipped, error = 0, StorageError(f"{text}: {health.loss}")
+                error = StorageError(f"{text}: {health.loss}")
+                rounds.shipped = 0
                 rounds.report("loss", error)
                 if not is_first:
                     raise error

@@ -40,10 +40,10 @@ from dengine_sm.files import make_directory, storage_errors
 
 T = TypeVar("T")
 
-START_S, EMPTY_START_S = 3.0, 20.0
-"""How long a starting node waits for the answer of a new target. The longer time applies if the
-data directory is empty.
-"""
+START_S = 3.0
+"""How long a starting node waits for the answer of a new target."""
+EMPTY_START_S = 20.0
+"""Replaces `START_S` if the data directory is empty."""
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -146,7 +146,9 @@ class Shipper:
         if not (where or old_note.target):
             return
 
-        note, name, is_new = old_note, old_note.target, self._node.is_new
+        note = old_note
+        name = old_note.target
+        is_new = self._node.is_new
         if where:
             self._target = open_target(where)
             name = shown_target(where, self._target.name)
@@ -227,7 +229,8 @@ class Shipper:
             seen = Seen(outage=str(exc) or f"{note.target} does not answer")
             cause = exc
 
-        if (decision := decide(note, seen, empty_dir=path)).verdict is Verdict.REFUSE:
+        decision = decide(note, seen, empty_dir=path)
+        if decision.verdict is Verdict.REFUSE:
             raise lasting_like(cause, DataLossError(decision.reason, path=path)) from cause
 
         # A first start cannot be told from a lost disk whose target is wrong or not mounted.
@@ -258,7 +261,8 @@ class Shipper:
 
         The wait is bounded; the next start of the node uploads whatever is left.
         """
-        rounds, thread, self._thread = self._rounds, self._thread, None
+        rounds = self._rounds
+        thread, self._thread = self._thread, None
         try:
             if rounds and thread:
                 self._schedule.close()
@@ -274,10 +278,11 @@ class Shipper:
                 self._target.close()
 
     def _report_unfinished(self, rounds: Rounds) -> None:
+        if rounds.refusal:
+            return
+
         schedule = self._schedule
-        if not rounds.refusal and (
-            schedule.is_overdue or not (schedule.is_checked or rounds.error)
-        ):
+        if schedule.is_overdue or not (schedule.is_checked or rounds.error):
             logger.error(
                 "the node stops before %s the backup %s. If that repeats, let the node run for "
                 "longer, or restores get slower, and a lifecycle rule can destroy the backup",

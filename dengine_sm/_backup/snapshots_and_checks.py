@@ -36,11 +36,13 @@ _MOST_READS = 256
 """The most log ranges that a check downloads. If it would need more, it asks for a snapshot
 instead, which also makes a restore quick.
 """
-_MOST_BRANCHES, _MOST_INHERITED = 64, 90
-"""Limits that keep a start with `auto_restore` fast. If the newest snapshot is followed by more
-branches, or by more log ranges in earlier branches, the backup gets a new snapshot. Each such start
-downloads all of these objects and adds two branches, and the ranges of earlier branches are never
-merged.
+_MOST_BRANCHES = 64
+"""If the newest snapshot is followed by more branches, the backup gets a new snapshot. That keeps a
+start with `auto_restore` fast: each such start downloads all of these branches, and adds two.
+"""
+_MOST_INHERITED = 90
+"""The same kind of limit for the log ranges in earlier branches that follow the newest snapshot.
+Each start with `auto_restore` downloads all of these ranges, and they are never merged.
 """
 _MOST_WATCHED = 50_000
 
@@ -84,10 +86,12 @@ class Keeper:
         self.branch = writer.branch
         self._number = writer.branch.number
         self._log = writer.log
-        self._writer, self._end = writer, writer.end
-        """The `BranchWriter`, and the last log index that it had uploaded, when `check` last listed
-        the backup. Deletions rely on that listing, so they stop if the writer is replaced.
+        self._writer = writer
+        """The branch's writer when `check` last listed the backup. Deletions rely on that listing,
+        so they stop if the writer is replaced.
         """
+        self._end = writer.end
+        """The last log index that `_writer` had uploaded at the time of that listing."""
 
         self._catalog = Catalog(target, {})
         self.count = 0
@@ -143,15 +147,19 @@ class Keeper:
         Raises:
             OtherWriterError: the backup has a newer branch.
         """
-        self._writer, self._end = writer, writer.end
+        self._writer = writer
+        self._end = writer.end
         self._merger.settled = writer.settled = min(self._merger.settled, writer.end)
-        listings = layout.by_branch(names := self._target.list(""))
+
+        names = self._target.list("")
+        listings = layout.by_branch(names)
         self.count = len(names)
         self._notice_vanished({*names})
         if (newest := max(listings, default=0)) > self._number:
             raise taken_over(self._target, newest)
 
-        if not (own_listing := listings.setdefault(self._number, layout.Listing())).has_record:
+        own_listing = listings.setdefault(self._number, layout.Listing())
+        if not own_listing.has_record:
             layout.write_branch(self._target, self.branch)
             own_listing.has_record = True
 
@@ -213,11 +221,11 @@ class Keeper:
         this node's own branch, it counts only the unmerged ranges that are not in the cache of
         known ranges.
         """
-        inherited = sum(
-            index < first <= (span.fork or 0)
-            for span in spans[:-1]
-            for first in (*span.listing.ranges, *(merged.first for merged in span.listing.merged))
-        )
+        inherited = 0
+        for span in spans[:-1]:
+            first_indexes = span.listing.ranges + [merged.first for merged in span.listing.merged]
+            inherited += sum(index < first <= (span.fork or 0) for first in first_indexes)
+
         unread = sum(
             layout.range_name(self._number, first) not in self._rounds.known.extents
             for first in spans[-1].listing.ranges
@@ -254,7 +262,8 @@ class Keeper:
         self._delete_groups(expiry.replaced_copies(self._catalog, self._number))
 
     def _parts_of_range(self, first: int) -> Sequence[str]:
-        if extent := self._rounds.known.extents.get(name := layout.range_name(self._number, first)):
+        name = layout.range_name(self._number, first)
+        if extent := self._rounds.known.extents.get(name):
             return extent.parts
         if name not in self._records:
             self._records[name] = layout.parts_of_range(self._target, self._number, first)
@@ -290,11 +299,12 @@ class Keeper:
         if index not in listing.copies or not self._catalog.is_whole(self._number, index):
             raise StorageError("the newest snapshot is not shipped yet")
 
-        if straddling := [
+        straddling = [
             log_range
             for log_range in listing.holding(index + 1)
             if log_range.last and log_range.first <= index
-        ]:
+        ]
+        if straddling:
             blocks = layout.read_range(self._target, self._number, *straddling[0])
             later = [block[max(0, index + 1 - block.first_index) :] for block in blocks]
             rest = layout.Range(index + 1, straddling[0].last)
@@ -323,9 +333,8 @@ class Keeper:
         for offset in range(0, len(names), self._target.most_deletes):
             if self._rounds.writer is not self._writer:
                 raise OutdatedError(f"{self._target.name}: has failed since it was listed")
-            self._watched.difference_update(
-                batch := names[offset : offset + self._target.most_deletes]
-            )
+            batch = names[offset : offset + self._target.most_deletes]
+            self._watched.difference_update(batch)
             self._target.delete_many(batch)
             for name in batch:
                 self._rounds.known.release(name)

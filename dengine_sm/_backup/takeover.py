@@ -134,7 +134,8 @@ class Takeover:
         That is so if the backup's format, apart from its version, is none of the `formats` that the
         state machine reads.
         """
-        if without_version(stored := self._backup.format) not in map(without_version, formats):
+        stored = self._backup.format
+        if without_version(stored) not in map(without_version, formats):
             text = f"{self._target.name}: has the format {stored!r}, expected {formats[0]!r}"
             raise ConfigError(text + rename_advice(stored, formats[0]))
 
@@ -151,8 +152,12 @@ class Takeover:
         """
         target = self._target
         for number, listing in reversed(self._backup.catalog.listings.items()):
+            ends = listing.ends
+            if not ends:
+                continue
+
             # A live writer may have replaced the backup mark that was listed.
-            for _ in range(3 * bool(ends := listing.ends)):
+            for _ in range(3):
                 with suppress(*LOST):
                     return number, layout.read_mark(target, number, ends[-1]).settings
                 listings = layout.list_branches(target, f"ends/{number:08}/")
@@ -177,7 +182,8 @@ class Takeover:
         """
         directory = self._scratch / "trial"
         for path in SnapshotStore(data_dir / "snapshots").paths() if start.index else ():
-            (copy := directory / "snapshots" / path.name).mkdir(0o700, parents=True)
+            copy = directory / "snapshots" / path.name
+            copy.mkdir(0o700, parents=True)
             for file in path.iterdir():
                 shutil.copyfile(file, copy / file.name)
         create_log(directory / "log", start, (time_ms, 0), self._backup.blocks(start))
@@ -216,16 +222,19 @@ class Takeover:
             if rehearse:
                 rehearse(self.copy(data_dir, start, time_ms))
             yield from self._news()  # the old instance keeps serving meanwhile
-            self._open_branch(fence := self._backup.numbers[-1] + 1, note.owner)
+            fence = self._backup.numbers[-1] + 1
+            self._open_branch(fence, note.owner)
             yield from self._news()
             if self._wait_for_writer():
                 yield from self._news()
 
-        create_log(data_dir / "log", start := self._last, (time_ms, 0), blocks())
+        start = self._last
+        create_log(data_dir / "log", start, (time_ms, 0), blocks())
         if not is_built_in(stored) and start != self._last:
             self._fetch_last_snapshot(data_dir / "snapshots", start)
 
-        note, index = attrs.evolve(note, place=place_of(data_dir)), self._last.index
+        note = attrs.evolve(note, place=place_of(data_dir))
+        index = self._last.index
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
         text = "%s: is restored up to position %d, and has taken %s over"
@@ -332,7 +341,8 @@ class Takeover:
         The result is the snapshot's time in milliseconds since 1970, or 0 if the restore begins
         with the empty state.
         """
-        for start in reversed(starts := self._backup.starts()):
+        starts = self._backup.starts()
+        for start in reversed(starts):
             try:
                 snapshot = self._backup.fetch(start, directory, lambda _: self._progress())
                 break
@@ -348,7 +358,8 @@ class Takeover:
         if snapshot is None:
             return 0
 
-        self._last, self._first_format = snapshot.metadata.last_included, snapshot.metadata.format
+        self._last = snapshot.metadata.last_included
+        self._first_format = snapshot.metadata.format
         return self._backup.time_at(start)
 
     def _blocks(self) -> Iterator[EntryBlock]:

@@ -143,7 +143,8 @@ class BranchWriter:
 
         self.settled = 0
         if self._ends:
-            self.settled = min((mark := self._read_mark()).settled, self.end)
+            mark = self._read_mark()
+            self.settled = min(mark.settled, self.end)
             if source.interval_s not in (0, mark.settings.get("interval_s")):
                 # The backup mark is rewritten, because its interval tells a successor how long to
                 # wait.
@@ -191,7 +192,8 @@ class BranchWriter:
             seen = Seen(newest=fenced)
 
         newest = seen.newest
-        parent, fork = (note.parent, note.fork) if newest else (0, 0)
+        parent = note.parent if newest else 0
+        fork = note.fork if newest else 0
         if newest and newest.owner == note.owner:
             listing = _listing_near(target, newest.number, source.last_index)
             end, seen = _compare_end(target, log, newest, listing)
@@ -209,11 +211,22 @@ class BranchWriter:
 
         if (start := _shared_entry(target, log, parent, fork)) is None:
             start = source.new_start()
-            parent, fork = (0, 0) if start.index <= fork else (parent, fork)
+            if start.index <= fork:
+                parent = 0
+                fork = 0
 
-        number, backup_id = (newest.number, newest.backup_id) if newest else (0, "")
-        fields = backup_id or secrets.token_hex(16), note.owner, source.format, now_ms
-        layout.write_branch(target, branch := Branch(number + 1, *fields, start, parent, fork))
+        backup_id = newest.backup_id if newest else ""
+        branch = Branch(
+            number=newest.number + 1 if newest else 1,
+            backup_id=backup_id or secrets.token_hex(16),
+            owner=note.owner,
+            format=source.format,
+            time_ms=now_ms,
+            start=start,
+            parent=parent,
+            fork=fork,
+        )
+        layout.write_branch(target, branch)
         return cls(target, source, branch, start, Listing())
 
     @property
@@ -260,8 +273,9 @@ class BranchWriter:
     def _append(self, blocks: list[EntryBlock], known: KnownRanges) -> int:
         first = blocks[0].first_index
         number = self.branch.number
+        name = layout.range_name(number, first)
         # An earlier range of this name may have vanished.
-        known.forget(name := layout.range_name(number, first))
+        known.forget(name)
         content, parts = layout.write_range(self._target, number, blocks)
         self.end = blocks[-1].last_id.index
         known.add(name, Extent(first, self.end, len(content), parts), content)
@@ -407,7 +421,7 @@ def _listing_near(target: RetryingTarget, number: int, index: int) -> Listing:
     Otherwise all ranges are listed.
     """
     prefix = f"log/{number:08}/"
-    names = list[str]()
+    names: list[str] = []
     for back in (64, 64**2, 64**3, index) if target.can_seek else (index,):
         names = [*target.list_from(prefix, layout.range_name(number, max(0, index - back)))]
         if back >= index or (names and names[0] < layout.range_name(number, index + 1)):
@@ -428,9 +442,8 @@ def _compare_end(
     end = branch.start
     last = None
     is_broken = False
-    if holding := found.holding(
-        max([0, *found.ranges[-1:], *(merged.last for merged in found.merged)])
-    ):
+    highest_listed = max([0, *found.ranges[-1:], *(merged.last for merged in found.merged)])
+    if holding := found.holding(highest_listed):
         try:
             last = layout.read_range(target, branch.number, *holding[0])[-1][-1]
             end = LogId(last.term, last.index)
@@ -462,7 +475,11 @@ def _shared_entry(target: RetryingTarget, log: Path, parent: int, fork: int) -> 
     If so, return the id of the entry at `fork`. The result is None if the local log does not reach
     back that far, or if its entry there differs from the entry in `parent`.
     """
-    if not parent or (first := first_id(log)).index > fork:
+    if not parent:
+        return None
+
+    first = first_id(log)
+    if first.index > fork:
         return None
     if (local := _entry_at(log, fork)) is None:
         return first if first.index == fork else None
