@@ -181,7 +181,8 @@ class LogClock:
         """Return the wall-clock time and the elapsed time; warn if the wall clock jumped ahead."""
         wall_ms = self._source.wall_ms()
         boot_ms = self._source.boot_ms()
-        before_ms, self._wall_at_boot_ms = self._wall_at_boot_ms, wall_ms - boot_ms
+        before_ms = self._wall_at_boot_ms
+        self._wall_at_boot_ms = wall_ms - boot_ms
         if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:
             logger.warning("the wall clock has jumped ahead by %s", _duration(ahead_ms))
         return wall_ms, self._elapsed_at_boot_ms + boot_ms

@@ -168,7 +168,8 @@ def old_parameters(
         convert: is called if a call has dropped keywords. It gets a dict of those and a dict of
             the other keywords, and may change the second dict.
     """
-    renamed, dropped = renamed or {}, dropped or {}
+    renamed = renamed or {}
+    dropped = dropped or {}
     old_keywords = {*renamed, *dropped}
 
     def translate(what: str, keywords: dict[str, Any]) -> dict[str, Any]:

@@ -46,9 +46,8 @@ class _Uninherited:
 
     def _drop(self) -> None:
         self.lock = threading.RLock()
-        numbers = [
-            number for descriptor in self.descriptors if (number := descriptor.fileno()) >= 0
-        ]
+        all_numbers = [descriptor.fileno() for descriptor in self.descriptors]
+        numbers = [number for number in all_numbers if number >= 0]
         self.descriptors.clear()
         if numbers:
             # The descriptors are redirected to /dev/null instead of closed. Their Python objects

@@ -140,11 +140,11 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
     if own.startswith(_CUSTOM):  # release 0.5.0 stored such a format without the prefix
         name = as_custom(name)
 
-    if (
-        name in readable
-        or not (machine := without_version(name))
-        or machine != without_version(own)
-    ):
+    if name in readable:
+        return
+
+    machine = without_version(name)
+    if not machine or machine != without_version(own):
         return
 
     text = f"{path}: {_unknown(name, readable)}"

@@ -129,7 +129,8 @@ def distribution_label(distribution: Distribution) -> str:
     If the metadata is damaged, they are taken from the name of the metadata's directory.
     """
     with suppress(*_UNREADABLE):
-        if {"Name", "Version"} <= {*(fields := distribution.metadata)}:
+        fields = distribution.metadata
+        if {"Name", "Version"} <= {*fields}:
             return f"{fields['Name']} {fields['Version']}"
     return metadata_path(distribution).stem.replace("-", " ", 1)
 
@@ -143,7 +144,8 @@ def _file_versions() -> Iterator[tuple[str, int, int]]:
     for entry in sys.path:
         paths = []
         with suppress(OSError):  # the entry is an archive, or does not exist
-            paths.append(root := os.path.abspath(entry))
+            root = os.path.abspath(entry)
+            paths.append(root)
             names = (name for name in os.listdir(root) if name.endswith("-info"))
             paths += (f"{root}/{name}/entry_points.txt" for name in names)
         for path in paths:

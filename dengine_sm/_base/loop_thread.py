@@ -113,7 +113,8 @@ def loop_for_user() -> asyncio.AbstractEventLoop:
     That is the running loop if the user owns it. If the library owns the running loop, the result
     is a second loop in a thread of its own, which ends when the library's loop closes.
     """
-    if not isinstance(loop := asyncio.get_running_loop(), _EventLoop):
+    loop = asyncio.get_running_loop()
+    if not isinstance(loop, _EventLoop):
         return loop
     loop.user_loop = loop.user_loop or _UserLoop()
     return loop.user_loop

@@ -119,7 +119,8 @@ def loaded(name: str) -> Loaded | None:
 def _loaded(name: str, module: object) -> Loaded | None:
     with suppress(AttributeError, KeyError, TypeError):
         members = object.__getattribute__(module, "__dict__")
-        file, origin = members["__file__"], members.get("__spec__") or module
+        file = members["__file__"]
+        origin = members.get("__spec__") or module
         # IPython's `%run` uses a script's module again, but gives it a new string as `__file__`.
         if (known := _known.get(name)) and known.origin is origin and known.file is file:
             return known

@@ -44,7 +44,8 @@ def holding(lock: threading.Lock | threading.RLock) -> AbstractContextManager[ob
 
     In a nested query, the wait for the lock is limited, and raises `BlockedError` if it times out.
     """
-    return lock if (nested := NESTED.get()) is None else _holding_within(lock, nested.wait_s())
+    nested = NESTED.get()
+    return lock if nested is None else _holding_within(lock, nested.wait_s())
 
 
 @contextmanager

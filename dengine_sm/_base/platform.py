@@ -31,7 +31,13 @@ IS_FREE_THREADED = "t" in getattr(sys, "abiflags", "")
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _PR_SET_PTRACER = 0x59616D61
-_F_GETPATH, _F_FULLFSYNC, _MAXPATHLEN, _OPEN_MAX = 50, 51, 1024, 10_240  # of macOS
+
+# These four are constants of macOS.
+_F_GETPATH = 50
+_F_FULLFSYNC = 51
+_MAXPATHLEN = 1024
+_OPEN_MAX = 10_240
+
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 DESCRIPTORS = "/proc/self/fd"
 """On Linux, the folder with a link to each open file of this process."""

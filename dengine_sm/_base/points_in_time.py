@@ -123,7 +123,9 @@ def time_of(text: str) -> time:
     if not match or (match["half"] and not 1 <= int(match["hour"]) <= 12):
         raise ValueError(f"expected a time such as 14:05 or 2:05 PM, observed {text!r:.80}")
     hour, minute, second, half, utc, sign, hours, rest = match.groups("")
-    number = int(hour) % 12 + 12 * (half == "P") if half else int(hour)
+    number = int(hour) % 12 if half else int(hour)
+    if half == "P":
+        number += 12
     offset = f"{sign}{hours:0>2}{rest}" if sign else utc and "Z"
     return time.fromisoformat(f"{number:02}:{minute:0>2}:{second:0>2}{offset}")
 

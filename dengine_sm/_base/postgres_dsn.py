@@ -81,7 +81,8 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
 
     The keys of the result have the form `HOST:PORT`, and contain no secret.
     """
-    given, settings = _translated(pairs := _parsed(dsn))
+    pairs = _parsed(dsn)
+    given, settings = _translated(pairs)
     try:
         completed = _completed(given)
     except ConfigError:

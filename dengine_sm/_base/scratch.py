@@ -42,7 +42,7 @@ def scratch_directory(prefix: str = "dengine-sm-", fallback: Path | None = None)
     `StorageError` about that path, it is replaced by one that says why no directory was made.
     """
     with ExitStack() as stack:
-        refusals = list[DEngineError]()
+        refusals: list[DEngineError] = []
         for parent in dict.fromkeys([None, fallback]):
             try:
                 path = stack.enter_context(temporary_directory(prefix, parent))

@@ -8,10 +8,12 @@ import time
 
 from dengine_sm._base.greenlets import stay_in
 
-_UNPOLLED_TURNS, _UNPOLLED_S = 8, 0.1
+_UNPOLLED_TURNS = 8
 """To save time, a busy event loop may run short iterations without polling its sockets. It polls
-again after this many iterations or seconds at the latest.
+again after this many iterations at the latest.
 """
+_UNPOLLED_S = 0.1
+"""A busy event loop also polls its sockets again after this many seconds at the latest."""
 _SHORT_TURN_S = 0.001
 """After an iteration that took less than this, a busy event loop may skip polling its sockets. It
 is measured in CPU time, because an iteration may have spent most of its time waiting for the GIL.
@@ -54,7 +56,8 @@ def new_selector(*, skips_polls: bool) -> selectors.BaseSelector:
             return events
 
         def _was_turn_short(self) -> bool:
-            before_s, self._cpu_s = self._cpu_s, time.thread_time()
+            before_s = self._cpu_s
+            self._cpu_s = time.thread_time()
             return self._cpu_s - before_s < _SHORT_TURN_S
 
     return Selector()

@@ -41,11 +41,12 @@ def _frames(error: BaseException) -> list[str]:
 
     They are the first and the last frame in the user's code, and the frame that raised the error.
     """
-    stack, lines = [*walk_tb(error.__traceback__)], []
+    stack = [*walk_tb(error.__traceback__)]
     user_line = running_at(stack)
     of_user = [entry for entry in stack if running_at([entry])]
     at_user_line = [entry for entry in of_user if running_at([entry]) == user_line]
 
+    lines: list[str] = []
     for frame, number in dict.fromkeys([*of_user[:1], *at_user_line[-1:], *stack[-1:]]):
         file = frame.f_code.co_filename
         lines.append(printable(f'  File "{file}", line {number}, in {frame.f_code.co_name}'))

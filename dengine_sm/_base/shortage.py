@@ -44,7 +44,7 @@ def _reported(error: BaseException | None) -> BaseException | None:
 
     The search begins with the error itself.
     """
-    seen = set[int]()
+    seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         if isinstance(error, MemoryError) or getattr(error, "errno", None) in _NUMBERS:

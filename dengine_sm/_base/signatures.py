@@ -97,10 +97,10 @@ def mismatches(expected: Method, method: Any) -> list[str]:
     findings = []
     wants_async = inspect.iscoroutinefunction(expected)
     takes_both = expected.__annotations__.get("return") == "_SyncOrAsync"
-    if wants_async != inspect.iscoroutinefunction(method) and not (
-        takes_both or (wants_async and _may_return_awaitable(method))
-    ):
-        findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
+    if wants_async != inspect.iscoroutinefunction(method):
+        is_acceptable = takes_both or (wants_async and _may_return_awaitable(method))
+        if not is_acceptable:
+            findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
 
     parameters = [*inspect.signature(expected).parameters.values()][1:]
     positional = [

@@ -20,8 +20,10 @@ def sorted_parts(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
     One large call of `sorted` would block all other threads. So this sorts batches of `RUN` keys,
     and then merges the batches one key range at a time (a sample sort).
     """
-    rest, step = iter(keys), RUN // _SAMPLED
+    rest = iter(keys)
     runs = [*iter(lambda: sorted(islice(rest, RUN)), [])]
+
+    step = RUN // _SAMPLED
     # Each sorted batch is sampled from a different offset. Otherwise, the samples of random keys
     # would cluster at the same quantiles.
     samples = sorted(

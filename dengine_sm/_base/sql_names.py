@@ -15,8 +15,12 @@ def distinct(names: Sequence[str], reserved: str = "\0") -> list[str]:
         return name.encode().lower()
 
     valid_names = [name.replace("\0", "_") for name in names]
-    valid_names = ["_" * folded(name).startswith(reserved.encode()) + name for name in valid_names]
-    taken_names, chosen_names = {*map(folded, valid_names)}, dict[bytes, str]()
+    valid_names = [
+        f"_{name}" if folded(name).startswith(reserved.encode()) else name for name in valid_names
+    ]
+
+    taken_names = {*map(folded, valid_names)}
+    chosen_names: dict[bytes, str] = {}
     for name in valid_names:
         if folded(name) in chosen_names:
             numbered = (f"{name}_{number}" for number in count(2))

@@ -29,10 +29,12 @@ _QUICK_S = 0.005
 _QUERY = "dengine-sm-query"
 _IDLE_SHARE = 0.1
 _SAMPLE_S = 0.25
-_BUSY_SHARE, _STUCK_S = 0.25, 1.0
-"""In an overload, `QueryThreads` adds a thread only if the process uses less than `_BUSY_SHARE` of
-a CPU core, or if no query has ended for `_STUCK_S` seconds.
+_BUSY_SHARE = 0.25
+"""In an overload, `QueryThreads` adds a thread only if the process uses less than this share of a
+CPU core, or if its queries are stuck.
 """
+_STUCK_S = 1.0
+"""The queries of `QueryThreads` count as stuck if none has ended for this many seconds."""
 
 
 def start_in_empty_context(thread: threading.Thread) -> None:
@@ -278,7 +280,8 @@ class QueryThreads:
             elif worker.unblock(_MOST_THREADS):
                 loop.call_later(_WAIT_S, unblock)  # the new thread may take an earlier query
 
-        loop, limit = asyncio.get_running_loop(), None if must_run else LIMIT.get()
+        loop = asyncio.get_running_loop()
+        limit = None if must_run else LIMIT.get()
         worker = self._few if limit and limit.is_overloaded else self._worker
         with self._lock:
             result = in_daemon(timed, _QUERY) if self._is_closed else worker.run(timed)
@@ -287,7 +290,8 @@ class QueryThreads:
         try:
             return await result
         finally:
-            if not (is_wanted := must_run and result.cancelled()):
+            is_wanted = must_run and result.cancelled()
+            if not is_wanted:
                 timer.cancel()
             if limit and slow_since and _was_idle(*slow_since):
                 limit.parallel = _MOST_THREADS

@@ -14,9 +14,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 Carrier: TypeAlias = Mapping[str, str]
 """The headers `traceparent` and `tracestate`. Baggage is left out, since it may have user data."""
 
-API, PROVIDER = "opentelemetry.trace", "_TRACER_PROVIDER"
-"""The name of OpenTelemetry's module, and of its variable for the tracer provider. The variable is
-read directly, because `get_tracer_provider` would slow each call.
+API = "opentelemetry.trace"
+"""The name of OpenTelemetry's module."""
+PROVIDER = "_TRACER_PROVIDER"
+"""The name of that module's variable for the tracer provider. The variable is read directly,
+because `get_tracer_provider` would slow each call.
 """
 _HEADERS = ("traceparent", "tracestate")
 _LONGEST_HEADER = 512

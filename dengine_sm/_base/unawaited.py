@@ -18,10 +18,10 @@ from dengine_sm._base.unfrozen_time import unfrozen_s
 
 F = TypeVar("F", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-_BEGIN_S, _POLL_S = 0.5, 0.002
-"""How long `TaskCalls.settle` waits for the coroutines of a task's commands to be awaited, and how
-often it checks meanwhile.
-"""
+_BEGIN_S = 0.5
+"""How long `TaskCalls.settle` waits for the coroutines of a task's commands to be awaited."""
+_POLL_S = 0.002
+"""How often `TaskCalls.settle` checks these coroutines while it waits."""
 
 
 class Call(NamedTuple):

@@ -151,10 +151,12 @@ class Gate:
             if is_spared():
                 self.count(ticket)
             else:
-                self._enter(ticket, waiter := queue.SimpleQueue[bool]())
+                waiter: queue.SimpleQueue[bool] = queue.SimpleQueue()
+                self._enter(ticket, waiter)
                 with suppress(queue.Empty):
                     verdict = waiter.get(timeout=limit_s)
-                if (waited_s := time.monotonic() - ticket.began_s) >= limit_s or not verdict:
+                waited_s = time.monotonic() - ticket.began_s
+                if waited_s >= limit_s or not verdict:
                     raise shed_error() if verdict is False else too_late(limit_s, False)
             result = call(argument, waited_s)
         except BaseException as exc:
@@ -174,7 +176,8 @@ class Gate:
         Raises:
             ClientError: in an overload, the request was shed, or has taken longer than `limit_s`.
         """
-        LIMIT.set(ticket := Ticket(self, limit_s, size, trivial))
+        ticket = Ticket(self, limit_s, size, trivial)
+        LIMIT.set(ticket)
         try:
             if self.overload is None or is_spared():
                 self.count(ticket)
@@ -194,7 +197,8 @@ class Gate:
         return result
 
     async def _run_limited(self, call: Callable[[], Awaitable[T]], ticket: Ticket) -> T:
-        self._enter(ticket, waiter := asyncio.get_running_loop().create_future())
+        waiter = asyncio.get_running_loop().create_future()
+        self._enter(ticket, waiter)
         try:
             async with asyncio.timeout(ticket.limit_s) as timer:
                 if not await waiter:
@@ -239,11 +243,20 @@ class Gate:
             if is_late:
                 self._forget_lost(now_s)
 
-            self._answers += ticket.measured * is_answered
+            if is_answered:
+                self._answers += ticket.measured
             pending = len(self._passed) + self._riders + self._admitted_size + self._waiting_size
-            counts = size, self._answers - ticket.answers, pending
-            flags = is_answered, is_late, is_outage
-            attempt = Attempt(ticket.sent_s, now_s, *counts, *flags, parallel)
+            attempt = Attempt(
+                sent_s=ticket.sent_s,
+                ended_s=now_s,
+                size=size,
+                answers=self._answers - ticket.answers,
+                pending=pending,
+                is_answered=is_answered,
+                is_late=is_late,
+                is_outage=is_outage,
+                parallel=parallel,
+            )
             self.overload = after_attempt(self.overload, attempt, ticket.limit_s)
             shed = self._take_surplus()
             self._admit()
@@ -281,7 +294,10 @@ class Gate:
 
     def _take_surplus(self) -> list[Ticket]:
         surplus: list[Ticket] = []
-        while (overload := self.overload) and (oldest := next(iter(self.waiting), None)):
+        while overload := self.overload:
+            oldest = next(iter(self.waiting), None)
+            if oldest is None:
+                break
             if oldest.began_s >= overload.shed_before_s or self._waiting_size <= overload.room:
                 break
             self._remove(oldest)
@@ -291,8 +307,10 @@ class Gate:
     def _admit(self) -> None:
         admitted = []
         while self.waiting and (not self.overload or self._admitted_size < self.overload.room):
-            self._remove(ticket := next(reversed(self.waiting)))
-            ticket.sent_s, ticket.answers = time.monotonic(), self._answers
+            ticket = next(reversed(self.waiting))
+            self._remove(ticket)
+            ticket.sent_s = time.monotonic()
+            ticket.answers = self._answers
             self._admitted.add(ticket)
             self._admitted_size += ticket.size
             admitted.append((ticket.waiter, True))
