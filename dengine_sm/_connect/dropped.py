@@ -78,9 +78,16 @@ def _count_left_behind(new: Opener, line: str) -> int:
     """
     count = 0
     for reference in _ORIGINS.keyrefs():  # a copy, because other threads may connect meanwhile
-        if (old := reference()) and (origin := _ORIGINS[old]).line == line and old.stays_open():
+        old = reference()
+        if not old:
+            continue
+
+        origin = _ORIGINS[old]
+        if origin.line == line and old.stays_open():
             is_redefined = old.cls is not new.cls
-            count += _place_of(old) == _place_of(new) and (is_redefined or not origin.token())
+            if _place_of(old) == _place_of(new) and (is_redefined or not origin.token()):
+                count += 1
+
     return count
 
 

@@ -74,7 +74,9 @@ class SharedLogOpener(Opener):
             return None
         if self._serves:
             return self.settings.service
-        worker = None if (dispatcher := self._dispatcher) is None else dispatcher.worker
+
+        dispatcher = self._dispatcher
+        worker = None if dispatcher is None else dispatcher.worker
         return worker.directory if worker and worker.directory.is_served else None
 
     def _is_part_of(self, service: SharedLogOpener) -> bool:
@@ -106,7 +108,8 @@ class SharedLogOpener(Opener):
                 directory = attrs.evolve(self._given, config=config, host=False, is_temporary=False)
                 opener = Opener(self._machine, attrs.evolve(self.settings, directory=directory))
                 # Keep the code that `connect` has read, as its files may have been edited since.
-                opener._code, opener._origin = self._code, self._origin
+                opener._code = self._code
+                opener._origin = self._origin
                 self._to_service = opener
             return self._to_service
 

@@ -20,12 +20,10 @@ from dengine_sm.errors import ClientError
 
 _FEW = 32
 """How many concurrent queries are assumed not to slow each other, until the node has answered."""
-_OVERDUE_S, _TIMEOUT_S = 1.0, 30.0
-"""Two time limits for a request that asks the node for its load.
-
-After `_OVERDUE_S` without an answer, the node counts as busy. After `_TIMEOUT_S`, the request is
-given up, so that a new one can be made.
-"""
+_OVERDUE_S = 1.0
+"""The node counts as busy once a request for its load has had no answer for this long."""
+_TIMEOUT_S = 30.0
+"""After this time, a request for the node's load is given up, so that a new one can be made."""
 
 
 class NodeLoad:
@@ -71,4 +69,5 @@ class NodeLoad:
                     )
                     parallel = response.parallel_queries
         finally:
-            self._parallel, self._asked_s = parallel, math.inf
+            self._parallel = parallel
+            self._asked_s = math.inf

@@ -121,7 +121,8 @@ class Router:
                         return await ask()
                 return await self.retry(lambda _: ask())
         except TimeoutError:
-            error, worker = too_late(timeout_s, False), self.worker
+            error = too_late(timeout_s, False)
+            worker = self.worker
             if worker and not (worker.node or worker.other_primary):
                 error.args = (f"{error}: {worker.obstacle}",)
             raise error from None

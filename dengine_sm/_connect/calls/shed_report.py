@@ -24,7 +24,7 @@ class ShedReport:
         self._client = sender.client
         worker = sender.worker
         self._service = str(worker.directory.path) if worker else sender.client.servers.name
-        self._counts = deque[int]()
+        self._counts: deque[int] = deque()
         self._later: asyncio.Task[None] | None = None
         self._sending = asyncio.Lock()
         """Held while shed calls are reported to the node.

@@ -101,7 +101,8 @@ class CustomDispatcher(Dispatcher):
         `asked` has the query, whether its answer may be stale, and when the call began. `waited_s`
         is how long the gate has held the query back.
         """
-        (query, may_be_stale, began_s), outcome = asked, None
+        query, may_be_stale, began_s = asked
+        outcome = None
         route: queue.SimpleQueue[Any] | CommandClient | None = self._begin(
             query, may_be_stale, queue.SimpleQueue
         )

@@ -129,7 +129,8 @@ class Membership:
             stack.callback(new_path.unlink, missing_ok=True)
             self._file = uninherited_file(new_path, "w")
             lock(self._file.fileno(), is_shared=False)
-            self._file.write(self._text + _HAS_COMMANDED * self.has_commanded)
+            suffix = _HAS_COMMANDED if self.has_commanded else b""
+            self._file.write(self._text + suffix)
             # The file gets its final name only after it is locked. Other processes would take an
             # unlocked file for that of a dead process, and remove it.
             new_path.rename(self._path)
@@ -216,11 +217,13 @@ class Membership:
 
         A process counts only if it has sent a command, and has loaded its code after `since_ns`.
         """
-        return any(
-            all(differences(code, process.code) for code in (self.process.code, other))
-            for member in self._live()
-            if (process := member.process) and member.has_commanded and member.recency[1] > since_ns
-        )
+        for member in self._live():
+            process = member.process
+            if not (process and member.has_commanded and member.recency[1] > since_ns):
+                continue
+            if differences(self.process.code, process.code) and differences(other, process.code):
+                return True
+        return False
 
     def has_lower_version(self) -> bool:
         """Tell whether a live process that is no client has a lower version than this process."""
@@ -240,7 +243,7 @@ class Membership:
         kept if another live process may still declare it. A schedule is also kept if a newer live
         process declares it exactly as it is stored.
         """
-        kept_names = set[str]()
+        kept_names: set[str] = set()
         removed_names = stored.keys() - self._schedules.keys()
         for member in self._counting():
             kept_names |= (

@@ -239,7 +239,8 @@ class WorkerState:
         Such a worker has called `serve()`, and has then left the node to a worker with the newer
         code. The result is the time of that call, since boot.
         """
-        noted_codes, own_code = map(CodeFingerprint.from_json, self.gave_way.shown()), self.own.code
+        noted_codes = map(CodeFingerprint.from_json, self.gave_way.shown())
+        own_code = self.own.code
         return max(
             (code.loaded_ns for code in noted_codes if not own_code.differs_from(code)), default=0
         )

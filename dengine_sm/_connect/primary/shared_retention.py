@@ -42,7 +42,8 @@ class SharedRetention:
         if is_own and 0 < log.retention.set_ns < directory.history_stored_ns():
             # The cache's retention is newer than the log's, perhaps because the log's store was too
             # full for the earlier primary worker to copy it. So it is treated as a new change.
-            self._seen, self._known = log.retention, HistorySection(*log.retention[1:])
+            self._seen = log.retention
+            self._known = HistorySection(*log.retention[1:])
 
     async def __aenter__(self) -> None:
         if not self._log.retention.set_ns and (own_retention := self._directory.history):

@@ -63,7 +63,8 @@ class StartFailures:
         the connection's calls raise the error.
         """
         is_excused = self.cache_faults < _CACHE_FAULTS and self._may_be_wiped(error)
-        self.cache_faults += is_excused
+        if is_excused:
+            self.cache_faults += 1
         return is_excused
 
     def _may_be_wiped(self, error: Exception) -> bool:
