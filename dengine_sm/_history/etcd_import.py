@@ -129,10 +129,12 @@ def _read(database: Database) -> tuple[State, dict[bytes, bytes], list[str]]:
     meta = {name: int.from_bytes(value[:8], "big") for name, value in database.bucket(b"meta")}
     state = State(term=meta.get(b"term") or 1, index=meta.get(b"consistent_index") or 1)
     compacted = max(meta.get(b"finishedCompactRev", 0), meta.get(b"scheduledCompactRev", 0))
-    state.compacted, state.revision = compacted or -1, max(compacted, 1)
+    state.compacted = compacted or -1
+    state.revision = max(compacted, 1)
 
     rows, records = _read_keys(database, state)
-    state.keys, state.middle = len(rows), state.revision
+    state.keys = len(rows)
+    state.middle = state.revision
     losses = _add_leases(database, state, rows)
     rows.update(_history(records))
 
@@ -160,10 +162,13 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
     for revision_key, value in database.bucket(b"key"):
         revision = int.from_bytes(revision_key[:8], "big")
         entry = Message(value)
+        key = entry.data(1)
         # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
-        row_key = stored_key(key) if (key := entry.data(1)) else _NO_KEY
+        row_key = stored_key(key) if key else _NO_KEY
+
         if revision > state.revision + 1:  # a history with a gap cannot be replayed
-            state.compacted, records = revision, []
+            state.compacted = revision
+            records = []
         if revision >= max(state.compacted, 2):
             records.append((revision, row_key, rows.get(row_key)))
 
@@ -183,9 +188,11 @@ def _add_leases(database: Database, state: State, rows: dict[bytes, bytes]) -> l
     As in etcd, the TTLs start again at the restore. The result has a message for the user if some
     keys name a lease that is missing.
     """
-    leased_keys = [
-        (key, lease) for key, row in rows.items() if (lease := HEADER.unpack_from(row)[3])
-    ]
+    leased_keys: list[tuple[bytes, int]] = []
+    for key, row in rows.items():
+        if lease := HEADER.unpack_from(row)[3]:
+            leased_keys.append((key, lease))
+
     for _, value in database.bucket(b"lease"):
         message = Message(value)
         if (lease_id := message.number(1)) <= 0:

@@ -78,7 +78,8 @@ def delete_older_history(config: NodeConfig) -> None:
         if loop.run_until_complete(store.open(identity)).text != identity:
             raise ConfigError(f"{store.name} is not the log of {config.node.data_dir}")
         manifest = SnapshotManifest(store, RetryPolicy(_TIMEOUT_S))
-        if len(published := loop.run_until_complete(manifest.published())) >= LEAST:
+        published = loop.run_until_complete(manifest.published())
+        if len(published) >= LEAST:
             loop.run_until_complete(manifest.delete_before(published[LEAST - 1]))
 
 
@@ -235,7 +236,8 @@ class OnServers:
             }
             for name, address, position, _ in members
         ]
-        alarm = {"divergence": divergence} if (divergence := self._divergence(members)) else {}
+        divergence = self._divergence(members)
+        alarm = {"divergence": divergence} if divergence else {}
         description = self._call("describe the log", self._store.describe)
 
         space = self._run(measure(self._store))
@@ -316,7 +318,8 @@ class OnServers:
                 if records := self._call("read the log", self._store.read, place):
                     if any(record.data == SEAL for record in records):
                         raise ConfigError(f"{self.name}: 'dengine-sm move' has moved its data")
-                    place, items = Place(*records[-1][:2]), decoder.read(records)
+                    place = Place(*records[-1][:2])
+                    items = decoder.read(records)
                     yield from (item.entries for item in items if type(item) is Committed)
 
             yield None
@@ -344,7 +347,8 @@ class OnServers:
         while place.position < self._tail:
             if records := self._call("read the log", self._store.read, place):
                 place = Place(*records[-1][:2])
-                yield (before := [*takewhile(lambda record: record.data != SEAL, records)])
+                before = [*takewhile(lambda record: record.data != SEAL, records)]
+                yield before
                 if len(before) < len(records):
                     self.is_sealed = True
                     return

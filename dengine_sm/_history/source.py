@@ -54,7 +54,8 @@ class LogPosition:
 
     def shown(self, zone: tzinfo | None = None) -> str:
         """Return the position and its time as text."""
-        return f"position {self.index}" + (f" ({shown(self.time_ms, zone)})" * bool(self.time_ms))
+        suffix = f" ({shown(self.time_ms, zone)})" if self.time_ms else ""
+        return f"position {self.index}{suffix}"
 
 
 class Source(Protocol):
@@ -115,11 +116,13 @@ class LogRange:
     @property
     def warning(self) -> str:
         """The text that warns the user of `misdated` entries; empty if there are none."""
+        if not self.misdated:
+            return ""
         return (
             f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
             "are left out, but some may have been made before that time: the clock was ahead. "
             "To include them, name a position"
-        ) * bool(self.misdated)
+        )
 
     @property
     def is_key_value(self) -> bool:
@@ -224,7 +227,8 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
     with _despite_damage():
         for block in source.blocks(max(start for start in starts if start.index <= last.index)):
             if times := block.times[max(0, last.index + 1 - block.first_index) :]:
-                first, count = first or times[0], count + len(times)
+                first = first or times[0]
+                count += len(times)
                 latest_ms = min(times[-1][0], now_ms) - (times[-1][1] - first[1]) * 999 // 1000
                 ahead_ms = max(ahead_ms, first[0] - latest_ms)
     return count if ahead_ms > _SKEW_MS else 0

@@ -49,7 +49,8 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
 
 def _fields_of(block: EntryBlock) -> list[Any]:
     fields = [block.first_index, block.term, block.times, block.payloads]
-    return [*fields, envelopes] if (envelopes := envelopes_in(block.payloads)) else fields
+    envelopes = envelopes_in(block.payloads)
+    return [*fields, envelopes] if envelopes else fields
 
 
 def range_in(file: BinaryIO, scratch: Path) -> LogRange:
@@ -78,7 +79,8 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
             )
 
     deque(blocks(), 0)
-    misdated = decode_prefix(rest)[0] if (rest := file.read()[8:]) else 0
+    rest = file.read()[8:]
+    misdated = decode_prefix(rest)[0] if rest else 0
     first, last, oldest = (LogPosition(*fields) for fields in positions)
     return LogRange(snapshot, blocks, format, first, last, oldest, misdated)
 
@@ -86,7 +88,8 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
 def _items(file: BinaryIO) -> Iterator[Any]:
     while True:
         size = int.from_bytes(file.read(8), "big")
-        if not size or len(data := file.read(size)) < size:
+        data = file.read(size)
+        if not size or len(data) < size:
             raise StorageError("the node has sent only a part of its history; try again")
         if (item := decode_prefix(data)) is None:
             return
