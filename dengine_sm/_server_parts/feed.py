@@ -244,7 +244,8 @@ class Feed:
                     await self._skip()
                     self._copies = Copies(self._copies.directory)
                     self._notice_purge()
-                    self._failure, self._task = None, asyncio.create_task(self._run())
+                    self._task = asyncio.create_task(self._run())
+                    self._failure = None
             yield
         finally:
             self._users.remove(wake)
@@ -371,9 +372,7 @@ class Feed:
             if watcher.is_behind or watcher.revision > revision or stop <= start:
                 continue
 
-            if stop - start > _MANY_EVENTS:
-                watcher.is_behind, watcher.revision = True, max(watcher.revision, first_revision)
-            elif _is_late(watcher, page, order[start:stop]):
+            if stop - start > _MANY_EVENTS or _is_late(watcher, page, order[start:stop]):
                 watcher.is_behind = True
                 watcher.revision = max(watcher.revision, first_revision)
             else:
@@ -458,7 +457,8 @@ class Feed:
             is_unchanged = present.entries and present.entries[0].mod_revision < start
             if watcher.end or not (is_unchanged and watcher.was_skipped):
                 raise
-            revision, events = present.revision, []  # the key has not changed meanwhile
+            revision = present.revision
+            events = []  # the key has not changed meanwhile
 
         def encode() -> tuple[list[tuple[int, bytes]], list[Event]]:
             wanted = [*filter(watcher.wants, events)]
