@@ -182,7 +182,8 @@ class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
 
     def __init_subclass__(cls, *, strict: bool | None = None, **kwargs: Any) -> None:
         if strict is not None and _has_strict_mixin(cls):
-            kwargs["strict"], strict = strict, None
+            kwargs["strict"] = strict
+            strict = None
         super().__init_subclass__(**kwargs)
         if strict is not None:
             cls.__traits__ = STRICT_CUSTOM if strict else CUSTOM

@@ -87,7 +87,8 @@ def differences(saved: Outline, machine: object) -> dict[str, str]:
     changes = {}
     for name, (expected, shape) in saved.items():
         try:
-            observed = _outline(value := getattr(machine, name))
+            value = getattr(machine, name)
+            observed = _outline(value)
             change = _change_of_kind(shape, value)
             # NaN is the only scalar that differs from itself.
             is_nan = expected != expected and observed != observed
@@ -138,12 +139,16 @@ def _shape(value: object) -> _Shape | None:
     """Sample a container and its nested containers, outermost first; None for other values."""
     if not _kind(value):
         return None
-    pending = [(value, top := _Shape(_kind(value), []))]
+
+    top = _Shape(_kind(value), [])
+    pending = [(value, top)]
     for container, shape in islice(pending, _MOST_CONTAINERS):
         for key, item in _first_items(container):
             if not _is_plain(key):
                 continue
-            if inner := _Shape(kind, []) if (kind := _kind(item)) else None:
+            kind = _kind(item)
+            inner = _Shape(kind, []) if kind else None
+            if inner:
                 pending.append((item, inner))
             shape.items.append((key, inner))
     return top

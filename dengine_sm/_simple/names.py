@@ -159,7 +159,11 @@ class _SharedName:
         That is a test's patch, a deliberate override, or the contract's default. It is not a method
         that the author has given the same name for another purpose.
         """
-        name, cls, machine, runner = self._name, self._for_node, adapter.author, adapter.runner
+        name = self._name
+        cls = self._for_node
+        machine = adapter.author
+        runner = adapter.runner
+
         if name in runner.patches:
             return runner.patches[name]
         if name in _READS and callable(read := vars(machine).get(name)):
@@ -230,8 +234,10 @@ class _Overridable:
     def __get__(self, adapter: SubclassAdapter | None, owner: type) -> Any:
         if adapter is None:
             return getattr(Adapter, self._name)
+
+        name = self._name
         # The lookup is repeated for each chunk, because a test may patch a machine that runs.
-        shared = vars(adapter.runner.cls).get(name := self._name)
+        shared = vars(adapter.runner.cls).get(name)
         return shared.of_node(adapter) if type(shared) is _SharedName else adapter.__getattr__(name)
 
 
@@ -268,7 +274,8 @@ def class_attributes(cls: type) -> dict[str, object]:
 
 def _members(classes: Iterable[type]) -> list[tuple[str, object]]:
     names = [(cls, name) for cls in classes for name in [*vars(cls)]]
-    return [(name, value) for cls, name in names if _is_defined(value := _defined_in(cls, name))]
+    members = [(name, _defined_in(cls, name)) for cls, name in names]
+    return [(name, value) for name, value in members if _is_defined(value)]
 
 
 def _is_for_node(machine: object, owner: type, name: str) -> bool:
@@ -314,7 +321,8 @@ def _authors_members(cls: type) -> list[tuple[str, object]]:
 def _names_used(cls: type, outside: str) -> set[str]:
     """Return the names that the author's methods refer to, except in the method `outside`."""
     members = [member for name, member in _authors_members(cls) if name != outside]
-    return {word for member in members for code in code_of(member) for word in code.co_names}
+    codes = [code for member in members for code in code_of(member)]
+    return {word for code in codes for word in code.co_names}
 
 
 def _knows_contract(cls: type, owner: type, used: set[str]) -> bool:

@@ -50,7 +50,8 @@ class SubclassRunner(Runner):
         _keep(RUNNERS, machine, self)
 
     def _initialize(self) -> None:
-        self._init(machine := self.machine())
+        machine = self.machine()
+        self._init(machine)
         # The node reads declarations such as `snapshot_format` before the start, so it would miss
         # any that `__init__` sets.
         if late := sorted(DECLARATIONS & vars(machine).keys() - self._not_state):
