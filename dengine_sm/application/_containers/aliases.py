@@ -36,7 +36,8 @@ def check(held: Iterable[tuple[tuple[bytes, Any], Any]]) -> None:
     # Some object occurs twice. Collect the objects again, to name the fields that hold it.
     fields: dict[int, str] = {}
     for (key, _), tracked in held:
-        _collector(tracked.column.type)(tracked.value, mutables := [])
+        mutables = []
+        _collector(tracked.column.type)(tracked.value, mutables)
         for mutable in mutables:
             if id(mutable) in fields:
                 places = " and ".join(dict.fromkeys([fields[id(mutable)], field_name(key)]))

@@ -115,10 +115,8 @@ def require_unchanged(assignments: Iterable[Assignment]) -> None:
     In Python, the field would show that change, but here it has a copy.
     """
     for name, assignment in {assignment._name: assignment for assignment in assignments}.items():
-        (count, before), (count_now, now) = (
-            assignment._fingerprint,
-            _fingerprint(assignment._source),
-        )
+        count, before = assignment._fingerprint
+        count_now, now = _fingerprint(assignment._source)
         if count != count_now or not all(map(is_, now, before)):
             raise TypeError(
                 f"{name}: an object was changed after it was assigned to this field, which has a "
@@ -138,7 +136,11 @@ def _note_replaced(old: Any, contents: Any) -> None:
         pairs = [*zip(contents, old._all_rows(), strict=True)] if len(contents) == len(old) else []
     else:
         find = old._item if isinstance(old, StateDict) else old._find
-        pairs = [(value, old._item_in(row)[1]) for key, value in contents if (row := find(key)[1])]
+        pairs = []
+        for key, value in contents:
+            if row := find(key)[1]:
+                pairs.append((value, old._item_in(row)[1]))
+
     new = [column.codec.encode(value) for value, _ in pairs]
     note_replaced(column.marked, new, [column.data_in(row) for _, row in pairs])
 

@@ -127,7 +127,8 @@ class Tree:
         while children:
             child_index = bisect_right(entries, entry)
             path.append((number, entries, children, child_index))
-            row, (entries, children) = self._page(number := children[child_index])
+            number = children[child_index]
+            row, (entries, children) = self._page(number)
         return path, number, row, entries
 
     def add(self, *entries: bytes) -> None:
@@ -212,7 +213,8 @@ class Tree:
             # The next level is built from the least entry below each page. These entries become the
             # bounds of the inner pages, except that a page needs no bound for its first child.
             entries = [entries[run.start] for run in runs]
-            children, count = [*range(count, count + len(runs))], count + len(runs)
+            children = [*range(count, count + len(runs))]
+            count += len(runs)
             self._set(_COUNT, encode(count))
 
         if entries:
@@ -240,8 +242,10 @@ class Tree:
             if not path:
                 return
             number, entries, children, child_index = path.pop()
-            entries, children = [*entries], [*children]
-            del children[child_index], entries[max(child_index - 1, 0) : max(child_index, 1)]
+            entries = [*entries]
+            children = [*children]
+            del children[child_index]
+            del entries[max(child_index - 1, 0) : max(child_index, 1)]
         self._store(number, (entries, children))
 
     def erase(self, entry: bytes) -> None:
@@ -304,9 +308,12 @@ class Tree:
         step = -1 if reverse else 1
         height = len(self._descend(start)[0])
         for number, is_inside in self._numbers(_ROOT, height, start, stop, step):
-            if is_inside and (row := self._row(number)) and skipped + (size := _size(row)) <= most:
-                skipped += size
-                continue
+            if is_inside and (row := self._row(number)):
+                size = _size(row)
+                if skipped + size <= most:
+                    skipped += size
+                    continue
+
             entries = next(self._leaves(number, start, stop, step))
             if skipped + len(entries) > most:
                 return most, entries[most - skipped]
@@ -364,7 +371,8 @@ class Additions(list[bytes]):
 
     def highest(self) -> bytes:
         """Return the highest waiting entry; a later call compares only the entries added since."""
-        self._highest, self._compared = max([self._highest, *self[self._compared :]]), len(self)
+        self._highest = max([self._highest, *self[self._compared :]])
+        self._compared = len(self)
         return self._highest
 
     def __call__(self) -> None:
@@ -408,7 +416,10 @@ def _cuts(entries: list[bytes], children: list[int], is_appended: bool) -> list[
 
     if GROWS_AS_RELEASED.get():
         is_full = len(encode((entries, children))) > _PAGE_BYTES
-        return [len(entries) // 2 + bool(children)] if is_full else []
+        if not is_full:
+            return []
+        middle = len(entries) // 2
+        return [middle + 1 if children else middle]
 
     size = sum(map(len, entries)) + 2 * len(entries) + 3 * len(children)
     limit = _PAGE_BYTES if children else _PAGE_BYTES // 3

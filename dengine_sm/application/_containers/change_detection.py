@@ -34,8 +34,10 @@ class Watch:
         for path in paths:
             part = value
             for name in path:
-                read: Any = dict.get if isinstance(part, dict) else getattr
-                self._steps.append((read, part, name, part := read(part, name, None)))
+                owner = part
+                read: Any = dict.get if isinstance(owner, dict) else getattr
+                part = read(owner, name, None)
+                self._steps.append((read, owner, name, part))
             if not path or isinstance(part, list | set | dict):
                 self._parts.record([part])
 

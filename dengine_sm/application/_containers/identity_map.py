@@ -44,9 +44,11 @@ as a list position or a table's sort key.
 
 _SWEPT = 64
 """The number of values that a query loads between two evictions of those it no longer uses."""
-_MANY_HELD, _MANY_COMPARISONS = 100, 200_000
+_MANY_HELD = 100
+"""A table's index lookups are counted only while the command holds more of its rows than this."""
+_MANY_COMPARISONS = 200_000
 """A command gets a warning about quadratic time if it holds more than `_MANY_HELD` rows of a table,
-and its index lookups have checked such rows more than `_MANY_COMPARISONS` times in all.
+and its index lookups have checked such rows more than this many times in all.
 """
 _QUADRATIC = (
     "%s takes quadratic time: it holds many rows of a table, and each index lookup checks them for "
@@ -149,7 +151,11 @@ class IdentityMap:
 
     def _note(self, slot: Slot) -> Tracked | None:
         tracked = self._held.get(slot)
-        if self._calls and slot not in (call := self._calls[-1]).reached:
+        if not self._calls:
+            return tracked
+
+        call = self._calls[-1]
+        if slot not in call.reached:
             call.reached[slot] = tracked
             if tracked is not None:
                 call.objects.record([tracked.value])
@@ -203,7 +209,8 @@ class IdentityMap:
     def put(self, slot: Slot, tracked: Tracked) -> None:
         """Track a value that the command has stored, since it may still change it in place."""
         self._note(slot)
-        self._held[slot], self._has_stored = tracked, True
+        self._held[slot] = tracked
+        self._has_stored = True
 
     def take(self, slot: Slot) -> Tracked | None:
         """Stop tracking the value at `slot`; return its `Tracked`, or None if there was none."""
@@ -224,7 +231,8 @@ class IdentityMap:
         `held` has the container's tracked values, as `take_all` has returned them.
         """
         separate = IdentityMap()
-        separate._held, separate.orders = held, self.orders
+        separate._held = held
+        separate.orders = self.orders
         if field in self._indexed:
             separate._indexed[field] = dict.fromkeys(self._indexed[field])
         return separate
@@ -300,9 +308,13 @@ class IdentityMap:
 
         # An index that is inherited from an earlier version has no types. Its paths have only the
         # stored names of the fields, and not the class's names, so the whole value is watched.
-        orders = self.orders[field].values()
-        paths = {path if order.types else () for order in orders for path in order.paths}
-        if (watch := Watch(tracked.value, paths)).is_held(_FEWEST_REFERENCES):
+        paths: set[tuple[str, ...]] = set()
+        for order in self.orders[field].values():
+            for path in order.paths:
+                paths.add(path if order.types else ())
+
+        watch = Watch(tracked.value, paths)
+        if watch.is_held(_FEWEST_REFERENCES):
             places[place] = watch, since
         else:
             del places[place]
@@ -314,7 +326,8 @@ class IdentityMap:
 
         `for_query` says that a query uses the map next, so that unused values may be dropped.
         """
-        held, self._held, self._indexed = self._held, {}, {}
+        held, self._held = self._held, {}
+        self._indexed = {}
         self.recent = [] if for_query else None
         self._comparisons = 0
         try:
@@ -346,7 +359,8 @@ class IdentityMap:
 
     def begin(self, arguments: Iterable[Any]) -> None:
         """Make a savepoint for a call from within another command or query."""
-        self._calls.append(call := _Call())
+        call = _Call()
+        self._calls.append(call)
         # An argument can be a part of the state only if some value is tracked.
         if self._held:
             call.arguments.record(arguments)
@@ -383,7 +397,10 @@ class IdentityMap:
         After the outermost call, the tracked values are only forgotten, so that none is saved.
         """
         if is_outermost:
-            self._held, self._calls, self._indexed, self.checks = {}, [], {}, []
+            self._held = {}
+            self._calls = []
+            self._indexed = {}
+            self.checks = []
             self.recent = None
             return
 
@@ -438,7 +455,8 @@ class _Tracking(Container):
     identity_map: IdentityMap
 
     def _move(self, rows: Overlay, identity_map: Any) -> None:
-        self._rows, self.identity_map = rows, identity_map  # type: ignore[misc]  # subclasses have the slot
+        self._rows = rows
+        self.identity_map = identity_map  # type: ignore[misc]  # subclasses have the slot
 
     def clear(self) -> None:
         """Remove everything, in constant time."""
@@ -535,7 +553,10 @@ class TrackingList(_Tracking, StateList[V]):
         values = [*value]
         start, stop, step = place.indices(len(self))
         if step != 1:
-            start, stop, given, values = 0, len(self), values, [*self]
+            start = 0
+            stop = len(self)
+            given = values
+            values = [*self]
             values[place] = given
 
         rows = self._packed(values, range(start, stop))
@@ -568,4 +589,5 @@ class TrackingList(_Tracking, StateList[V]):
         return self
 
 
-COPIES[TrackingDict], COPIES[TrackingList] = COPIES[StateDict], COPIES[StateList]
+COPIES[TrackingDict] = COPIES[StateDict]
+COPIES[TrackingList] = COPIES[StateList]
