@@ -142,7 +142,8 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
     for protocol in (*_STRICT, *_LENIENT):
         is_strict = protocol in _STRICT or protocol in class_of(machine).__mro__
         for name in methods_of(protocol):
-            if callable(method := attribute(machine, name)):
+            method = attribute(machine, name)
+            if callable(method):
                 (broken if is_strict else ignored).extend(
                     mismatches(OPTIONAL_METHODS[name], method)
                 )
@@ -218,7 +219,8 @@ class Capabilities(_SupportsRevisions):
             # The method is looked up at each call, because a running machine may rebind it.
             members["get"] = lambda key: machine.get(key)
 
-        events, scan = members["events"], optional("scan_prefix")
+        events = members["events"]
+        scan = optional("scan_prefix")
         if scan and mismatches(SupportsScan.scan_prefix, scan):
             members["scan_prefix"] = lambda prefix, max_bytes, **options: scan(prefix, **options)
 
@@ -241,7 +243,9 @@ class Capabilities(_SupportsRevisions):
             operations=machine if all(map(optional, _OPERATIONS)) else None,
             repeats_settings=attribute(machine, "repeats_settings") is not False,
         )
-        vars(capabilities := cls()).update(members)
+
+        capabilities = cls()
+        vars(capabilities).update(members)
         return capabilities
 
 

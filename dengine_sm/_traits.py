@@ -51,7 +51,8 @@ def _released_guess(machine: object) -> Traits:
 
     Released programs rely on these rules, so do not add any.
     """
-    capabilities = Capabilities.of(machine, name := type(machine).__name__)
+    name = type(machine).__name__
+    capabilities = Capabilities.of(machine, name)
     format = str(attribute(machine, "snapshot_format"))
     has_store_name = kind_of(format) is MachineKind.KEY_VALUE
     if capabilities.open_evaluator:

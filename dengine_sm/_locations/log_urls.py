@@ -42,7 +42,8 @@ def located(config: NodeConfig) -> NodeConfig:
     with _of_setting("node.data_dir"):
         location_text.directory_path(os.fspath(config.node.data_dir))
     with _of_setting("backup.target"):
-        if inputs.scheme(target := location_text.expanded(config.backup.target)):
+        target = location_text.expanded(config.backup.target)
+        if inputs.scheme(target):
             config = attrs.evolve(config, backup=attrs.evolve(config.backup, target=target))
     return with_url(config)
 
@@ -85,9 +86,8 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     options = _options_of(backend, url)
     if log.engine.lower() not in (LogSection().engine, backend.name.lower()):
         raise ConfigError(f"log.engine is {log.engine!r}, but the URL is for {backend.name!r}")
-    if conflicting := [
-        name for name, value in options.items() if log.options.get(name, value) != value
-    ]:
+    conflicting = [name for name, value in options.items() if log.options.get(name, value) != value]
+    if conflicting:
         raise ConfigError(f"log.options: the URL has another value for {', '.join(conflicting)}")
 
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
@@ -169,7 +169,8 @@ def _cache_roots() -> list[Path]:
 def make_private(root: Path) -> None:
     """Create the directory that holds the caches; raise `OSError` if another user controls it."""
     root.mkdir(0o700, parents=True, exist_ok=True)
-    if (stat := root.lstat()).st_uid != os.geteuid() or root.is_symlink():
+    stat = root.lstat()
+    if stat.st_uid != os.geteuid() or root.is_symlink():
         raise PermissionError("it belongs to another user, or is a link")
     if stat.st_mode & 0o077:
         with needing("file modes", may_be_denied=True):
@@ -185,7 +186,8 @@ def _key_in(root: Path) -> bytes:
 
 def _read_or_create_key(root: Path) -> bytes:
     make_private(root)
-    if not (path := root / "key").exists():
+    path = root / "key"
+    if not path.exists():
         # The key is published with a hard link, which fails if a key exists. With a rename, the
         # last of several starting workers would replace the key of the first.
         with tempfile.NamedTemporaryFile(dir=root, buffering=0) as new, suppress(FileExistsError):

@@ -21,4 +21,5 @@ for _point in installed_entry_points("dengine_sm"):
     if _point.dist is not None:
         hiddenimports += collect_submodules(_point.module)
         datas += collect_data_files(_point.module) if is_package(_point.module) else []
-        datas.append((str(_metadata := metadata_path(_point.dist)), _metadata.name))
+        _metadata = metadata_path(_point.dist)
+        datas.append((str(_metadata), _metadata.name))
