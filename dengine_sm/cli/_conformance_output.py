@@ -41,7 +41,8 @@ class Output:
     def pytest_sessionstart(self, session: pytest.Session) -> None:
         """Name the plugin under test, and silence pytest until its summary."""
         self._config = config = session.config
-        plugins, option = config.pluginmanager, config.option
+        plugins = config.pluginmanager
+        option = config.option
         self._terminal: Any = plugins.getplugin("terminalreporter")
         self._reporter = next(
             plugin for plugin in plugins.get_plugins() if isinstance(plugin, Reporter)
@@ -77,7 +78,9 @@ class Output:
         if trial is None:  # a log store or a backup target
             announce(*title)
         else:
-            run_check, trial.run_check, trial.announce = trial.run_check, run_announced, announce
+            run_check = trial.run_check
+            trial.run_check = run_announced
+            trial.announce = announce
 
     def _title(self, nodeid: str, properties: list[tuple[str, object]]) -> tuple[str, str]:
         """Return the clause of a test, and a few words for what the test tries."""

@@ -187,7 +187,9 @@ class _Pages:
             except DEngineError as exc:
                 if self.socket is None and not attempt:
                     raise
-                self.socket, self.obstacle = None, masked_urls(str(exc))
+                obstacle = masked_urls(str(exc))
+                self.socket = None
+                self.obstacle = obstacle
                 await self._until_node_is_missed()
 
     async def _until_node_is_missed(self) -> None:

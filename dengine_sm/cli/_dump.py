@@ -27,7 +27,8 @@ def print_lines(lines: Iterator[bytes]) -> bool:
     out = sys.stdout.buffer
     head = next(lines)
     out.write(head)
-    total = sum((fields := json.loads(head)["fields"]).values())
+    fields = json.loads(head)["fields"]
+    total = sum(fields.values())
     with progress_bar("dumping", total, counts_bytes=False) as advance:
         for count, line in enumerate(lines, 1):
             out.write(line)

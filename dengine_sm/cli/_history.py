@@ -289,13 +289,14 @@ def _kv_name(command: Any) -> str:
 
 
 def _kv_call(command: Any) -> Json:
-    arguments: Json = {
-        name: masked_urls(value.decode(errors="backslashreplace"))
-        if type(value) is bytes
-        else value
-        for name in ("key", "end", "lease", "ttl_ms", "revision")
-        if (value := getattr(command, name, None))
-    }
+    arguments: Json = {}
+    for name in ("key", "end", "lease", "ttl_ms", "revision"):
+        if value := getattr(command, name, None):
+            if type(value) is bytes:
+                arguments[name] = masked_urls(value.decode(errors="backslashreplace"))
+            else:
+                arguments[name] = value
+
     if type(command) is kv.Transaction:
         for name, branch in ("then", command.success), ("else", command.failure):
             if writes := [*_writes_in(kv.Transaction(success=branch))]:
@@ -319,7 +320,8 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
 
         unit = "rows" if "rows" in facts else "bytes"
         if not head:
-            click.echo(head := f"POSITION  {'TIME':29}  {unit.upper():>7}  CALLS")
+            head = f"POSITION  {'TIME':29}  {unit.upper():>7}  CALLS"
+            click.echo(head)
 
         start = f"{index:>8}  {time:29}  {facts[unit]:>7}"
         for line in [*_lines(facts)] or ["(upkeep)" if unit == "rows" else ""]:
@@ -337,7 +339,9 @@ def _lines(facts: Json) -> Iterator[str]:
         yield f"(the version changes from {version['old']!r} to {version['new']!r})"
 
     if text := facts.get("command"):
-        cut = text[:_SHOWN_CHARACTERS] + "…" * (len(text) > _SHOWN_CHARACTERS)
+        cut = text[:_SHOWN_CHARACTERS]
+        if len(text) > _SHOWN_CHARACTERS:
+            cut += "…"
         yield cut + _NOT_RUN.get(facts.get("session", {}).get("entry"), "")
 
     others = facts.get("other_calls", 0)
@@ -356,14 +360,14 @@ def _lines(facts: Json) -> Iterator[str]:
 
 
 def _count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def _call(call: Json) -> str:
     text = call["name"] + (f": {call['detail']}" if "detail" in call else "")
     if "arguments" in call:
         named = (
-            f"{name}=" * (not name.isdecimal()) + _value(value)
+            _value(value) if name.isdecimal() else f"{name}={_value(value)}"
             for name, value in call["arguments"].items()
         )
         text += f"({', '.join(named)})"
@@ -378,7 +382,8 @@ def _call(call: Json) -> str:
 
 def _change(change: Json) -> Iterator[str]:
     place = change["field"] + (f"[{_value(change['key'])}]" if "key" in change else "")
-    before, after = change.get("before"), change.get("after")
+    before = change.get("before")
+    after = change.get("after")
     if "before" not in change:
         yield f"{place}: added {_value(after)}"
     elif "after" not in change:

@@ -90,7 +90,8 @@ def read_range(
 
 def _needs_node(target: Target) -> bool:
     if target.kind is Kind.DIRECTORY and target.config_file is None:
-        return not has_own_log(path := target.location.path) and bool(address_in(path))
+        path = target.location.path
+        return not has_own_log(path) and bool(address_in(path))
     return target.kind is Kind.SERVERS
 
 

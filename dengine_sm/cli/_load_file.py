@@ -255,7 +255,8 @@ def _read_pieces(file: Path) -> Generator[tuple[int, bytes], None, None]:
             stream = cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw
             for text in inputs.lines(stream, _PIECE_SIZE):
                 yield number + 1, text
-                number += text.endswith(b"\n")
+                if text.endswith(b"\n"):
+                    number += 1
     except (OSError, EOFError, UnicodeError, zlib.error) as exc:
         problem = f"{file}: cannot be read after line {number}: {exc}"
         raise StorageError(problem, path=file) from exc

@@ -139,14 +139,18 @@ class LocalCluster:
         run: list[str | Path] = [sys.executable, flag, "dengine_sm.cli", "run", "--config", file]
         if machine is not None:
             run += ["--machine", machine]
+        if as_json:
+            run.append("--json")
 
         # These variables would lead the node to the log of another cluster.
         settings = ["engine", *(f"options__{option}" for option in self._local.options())]
         ignored = {f"{ENV_PREFIX}log__{setting}".upper() for setting in settings}
+        environ = {key: value for key, value in os.environ.items() if key.upper() not in ignored}
+
         self._nodes[name] = node = subprocess.Popen(  # noqa: S603 - our own command
-            [*run, "--json"] if as_json else run,
+            run,
             stdout=subprocess.PIPE if as_json else None,
-            env={key: value for key, value in os.environ.items() if key.upper() not in ignored},
+            env=environ,
             preexec_fn=signal_at_parent_death(signal.SIGKILL),
             start_new_session=True,  # only the parent gets Ctrl-C; it stops the nodes first
         )
@@ -209,7 +213,8 @@ class LocalCluster:
         except queue.Empty:
             return None
         with suppress(ValueError):
-            match event := json.loads(line):
+            event = json.loads(line)
+            match event:
                 case {"event": "ready", "node": name}:
                     return dict(event, event="node", name=name)
         sys.stderr.write(line.decode(errors="replace"))  # printed by the application

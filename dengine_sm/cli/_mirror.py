@@ -114,7 +114,11 @@ def _paced(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
         if report.failure and failures:
             attempt_s = max(_RETRY_S, time.monotonic() - began_s)
             pause_s = doubled_s(attempt_s, min(failures, 4), min(limit_s, _LONGEST_RETRY_S))
-        failures = failures + bool(report.failure) if report.waits_for else 0
+
+        if not report.waits_for:
+            failures = 0
+        elif report.failure:
+            failures += 1
 
         time.sleep(pause_s)
         began_s = time.monotonic()

@@ -56,7 +56,8 @@ def move(text: str, target: Target, machine: str | None, as_json: bool) -> None:
     password in the list of processes.
     """
     source = Target.of(text).require(Kind.DIRECTORY, Kind.LOG)
-    (old := source.data()).require_data()
+    old = source.data()
+    old.require_data()
 
     copy = "to copy a directory, use: dengine-sm restore SOURCE --target DIRECTORY"
     between_logs = "move the data to a directory first: dengine-sm move URL --target DIRECTORY"

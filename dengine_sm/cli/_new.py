@@ -87,7 +87,8 @@ def new(
         raise click.UsageError("expected only one of --engine and --kind custom")
 
     is_engine = is_engine or kind == "key-value"
-    if custom + log + backup + bool(is_engine or kind) > 1:
+    choices = [custom, log, backup, bool(is_engine or kind)]
+    if choices.count(True) > 1:
         raise click.UsageError(
             "expected only one of --engine, --custom, --log, --backup and --kind"
         )

@@ -79,7 +79,8 @@ class Ask:
             self.target, self.use, self.machine, self.runs_code, self.timeout_s, question
         )
         async with node as reached:
-            self.has_read_copy, self.has_started_node = reached.is_copy, reached.is_temporary
+            self.has_read_copy = reached.is_copy
+            self.has_started_node = reached.is_temporary
             if reached.answer is not None:
                 return cast("T", reached.answer)
             return await self._talk(call, reached.address)

@@ -152,9 +152,10 @@ async def node_for(
         if runs_code and use is Use.WRITE:
             require_deployed(node)
 
+        socket = scratch / "socket"
         # This server asks for no login, because the URL or the files give access to all data
         # anyway.
-        server = private_server(node, socket := scratch / "socket")
+        server = private_server(node, socket)
         await server.start()
         stack.push_async_callback(server.stop, grace_s=0)
         node.announce("")

@@ -34,7 +34,8 @@ def rewind(
     Return the facts for `--json`, lines of text about the pending tasks and timers, and the data's
     format.
     """
-    path = data.path if (data := source.data()).is_local else None
+    data = source.data()
+    path = data.path if data.is_local else None
     if path and data_dir.resolve().is_relative_to(path.resolve()):
         raise ConfigError(f"--target: expected a directory outside {path}")
 
@@ -55,13 +56,16 @@ def rewind(
             takes_over=takes_over,
             goes_back=bool(until or branch),
         )
-        last, lines = log_range.last, []
+
+        last = log_range.last
         when = shown(last.time_ms, until.zone if until else None) if last.time_ms else None
         facts: dict[str, Any] = {
             "data_dir": str(data_dir),
             "last_applied": last.index,
             "time": when,
         }
+
+        lines: list[str] = []
         if pending is not None:
             facts |= pending
             lines = pending_lines(pending, "restore with --cancel-timer ID")
@@ -82,11 +86,12 @@ def rewind(
 
 def pending_lines(pending: Pending, how_to_cancel: str) -> list[str]:
     """Describe the tasks and timers that a restored state will run."""
-    lines = [
-        f"  {count} x {kind[:-1]} {printable(name)}"
-        for kind, jobs in pending.items()
-        for name, count in Counter(job["name"] for job in jobs).most_common()
-    ]
+    lines: list[str] = []
+    for kind, jobs in pending.items():
+        counts = Counter(job["name"] for job in jobs)
+        for name, count in counts.most_common():
+            lines.append(f"  {count} x {kind[:-1]} {printable(name)}")
+
     if not any(chain(*pending.values())):
         return ["no task or timer would run again"]
 

@@ -25,7 +25,8 @@ def verify_replay(
     Exit with an error code if an answer differs, if the replay fails, or if nothing was compared.
     Comparing only rejections counts as nothing, unless every replayed command was compared.
     """
-    if (data := target.data()).kind not in (Kind.DIRECTORY, Kind.LOG):
+    data = target.data()
+    if data.kind not in (Kind.DIRECTORY, Kind.LOG):
         raise ConfigError(
             f"--replay: {data} is {data.kind.value}, which has no recorded answers; expected the "
             "service's data directory, or its log's URL"
@@ -64,7 +65,8 @@ def verify_replay(
         "problem": problem or None,
     }
 
-    commands = f"{outcome.replayed} command{'s' * (outcome.replayed != 1)}"
+    noun = "command" if outcome.replayed == 1 else "commands"
+    commands = f"{outcome.replayed} {noun}"
     text = (
         f"{source.name!r} has replayed {commands}, and compared the answers of {outcome.compared}"
     )
@@ -95,7 +97,8 @@ def _failures(found: Replayed) -> list[str]:
 
 
 def _why_nothing(found: Replayed, since: Moment | None) -> str:
-    return f"nothing {'but rejections ' * bool(found.compared)}was compared: {_cause(found, since)}"
+    what = "nothing but rejections" if found.compared else "nothing"
+    return f"{what} was compared: {_cause(found, since)}"
 
 
 def _cause(found: Replayed, since: Moment | None) -> str:

@@ -270,7 +270,8 @@ async def _server(node: Node) -> AsyncIterator[str | None]:
     from dengine_sm.server._server import configured_server
 
     async with configured_server(node) as server:
-        data_dir, has_tls = Path(node.config.node.data_dir), bool(node.config.server.tls_cert)
+        data_dir = Path(node.config.node.data_dir)
+        has_tls = bool(node.config.server.tls_cert)
         # Record the listening address, because the advertised address may lead to another node.
         with noting_address(data_dir, server.address, has_tls):
             yield server.address
@@ -373,7 +374,9 @@ def record(machine: str, target: Target, file: Path, as_json: bool) -> None:
     """
     from dengine_sm.application._hosted.conformance.history import record as write
 
-    (data := target.require(Kind.DIRECTORY).data()).require_data()
+    data = target.require(Kind.DIRECTORY).data()
+    data.require_data()
+
     recorded = write(import_machine(machine), data.path, file)
     text = f"recorded {recorded.entries} entries in {as_typed(file)}"
     for name, count in recorded.unchecked.most_common():

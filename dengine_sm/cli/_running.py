@@ -29,7 +29,8 @@ def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None
     CLI commands can then reach the server with the directory as their `--target`.
     """
     host, _, port = address.rpartition(":")
-    address = f"{'https://' * has_tls}{_ANY_INTERFACE.get(host, host)}:{port}"
+    scheme = "https://" if has_tls else ""
+    address = f"{scheme}{_ANY_INTERFACE.get(host, host)}:{port}"
     file = data_dir / _ADDRESS
     with suppress(OSError):  # a full disk must not keep the node from serving reads
         file.write_text(json.dumps([address, socket.gethostname(), os.getpid()]))

@@ -58,7 +58,8 @@ def write_database(
             tables = [tabular.Flat("keys", columns, items, None)]
         else:
             rows = stack.enter_context(rows_at(log_range, scratch, progress_bar("reading")))
-            machine, version = log_range.data_name, schema_reader.version_in(rows)
+            machine = log_range.data_name
+            version = schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
             tables = [tabular.flattened(field, written.notes, reveals=reveals) for field in fields]
 
@@ -118,7 +119,9 @@ def _stage(
     only once its values are known, because a column of type INTEGER would round a number that needs
     more than 64 bits.
     """
-    width, seen, size = len(table.columns), set[tuple[type, ...]](), 0
+    width = len(table.columns)
+    seen: set[tuple[type, ...]] = set()
+    size = 0
 
     def noted() -> Iterator[Sequence[Any]]:
         nonlocal size
@@ -134,7 +137,7 @@ def _stage(
             known.update(column)
         seen.clear()
 
-    classes = [set[type]() for _ in table.columns]
+    classes: list[set[type]] = [set() for _ in table.columns]
     database.execute(f"CREATE TABLE staged.rows ({', '.join(f'c{n}' for n in range(width))})")
     database.executemany(f"INSERT INTO staged.rows VALUES ({', '.join('?' * width)})", noted())  # noqa: S608 - no data
     note_classes()

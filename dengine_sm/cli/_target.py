@@ -253,7 +253,9 @@ def _chosen(
     is_typed = source is ParameterSource.COMMANDLINE
     given = {spelling: value for spelling, value in earlier.items() if value is not None}
     if len(given) > 1 or (given and is_typed and not may_override):
-        named = " and ".join([*given, *["--target"] * is_typed])
+        named = " and ".join(given)
+        if is_typed:
+            named += " and --target"
         raise click.UsageError(f"expected only one of {named}")
 
     if given:

@@ -56,7 +56,9 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
         kind = str(group.name)
         jobs = ask(lambda client: _read(client, kind), lambda data: data.jobs(kind))
         head = ["id", "state", "due", "call", *columns]
-        rows = [[_call(job) if name == "call" else job.get(name) for name in head] for job in jobs]
+        rows: list[list[Any]] = []
+        for job in jobs:
+            rows.append([_call(job) if name == "call" else job.get(name) for name in head])
         print_result(as_json, jobs, [[*map(str.upper, head)], *rows])
 
 
@@ -82,11 +84,12 @@ async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
 
     A task that is not on the first `_MOST_PAGES` pages of the task list is left out.
     """
-    functions = dict[str, str]()
+    functions: dict[str, str] = {}
     pages = 0
     async for page in _pages(client, "tasks"):
         functions |= {task["id"]: task["name"] for task in page if task["id"] in ids}
-        if len(functions) == len(ids) or (pages := pages + 1) == _MOST_PAGES:
+        pages += 1
+        if len(functions) == len(ids) or pages == _MOST_PAGES:
             break
     return functions
 
@@ -106,7 +109,8 @@ def _select(listed: list[dict[str, Any]], functions: tuple[str, ...]) -> list[di
 def _tell_counts(done: str, functions: Counter[str | None]) -> None:
     for name, count in functions.most_common():
         which = f"of {name}" if name else "whose function was not looked up"
-        click.echo(f"{done} {count} task{'s' * (count != 1)} {which}", err=True)
+        noun = "task" if count == 1 else "tasks"
+        click.echo(f"{done} {count} {noun} {which}", err=True)
 
 
 def _call(job: dict[str, Any]) -> str:

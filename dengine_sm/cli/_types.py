@@ -23,12 +23,16 @@ from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")
 _STDOUT = ("-", "/dev/stdout", "/dev/fd/1")
-_TYPED, _FLAGS = "dengine_sm.typed", "dengine_sm.flags"
-"""The keys under which click's `Context.meta` holds two dicts that `as_typed` uses.
+_TYPED = "dengine_sm.typed"
+"""The key under which click's `Context.meta` holds a dict of arguments, which `as_typed` uses.
 
-An argument that names a pipe, such as `-`, is replaced by a temporary file. `_TYPED` maps that
-file's path to the argument as the user typed it. `_FLAGS` maps each key of the configuration to the
-flag that has set it.
+An argument that names a pipe, such as `-`, is replaced by a temporary file. The dict maps that
+file's path to the argument as the user typed it.
+"""
+_FLAGS = "dengine_sm.flags"
+"""The key under which click's `Context.meta` holds a dict of flags, which `as_typed` uses.
+
+The dict maps each key of the configuration to the flag that has set it.
 """
 
 
@@ -142,7 +146,8 @@ def replacing(file: Path) -> Iterator[Path]:
         directory = TemporaryDirectory(".new", f"{file.name:.50}.", target.parent)
 
     with directory:
-        yield (temporary := Path(directory.name, "output"))
+        temporary = Path(directory.name, "output")
+        yield temporary
         with storage_errors(file, "write"):
             with needing("file modes", may_be_denied=True):
                 temporary.chmod(0o600)  # as private as the data directory
@@ -156,7 +161,9 @@ def file_name(_ctx: click.Context, _option: click.Parameter, file: Path | None) 
 
     An empty value, which `Path` has turned into `.`, becomes empty again.
     """
-    return None if file is None else "" if file == Path() else str(file)
+    if file is None:
+        return None
+    return "" if file == Path() else str(file)
 
 
 def is_piped(name: str) -> bool:
@@ -236,6 +243,7 @@ class WholeSeconds(Seconds):
 
 def parse_lease(text: str) -> int:
     """Parse the id of a lease, which is written in hexadecimal as by `etcdctl`."""
-    if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean := inputs.unquote(text).lower()):
+    clean = inputs.unquote(text).lower()
+    if re.fullmatch("(0x)?[0-7]?[0-9a-f]{1,15}", clean):
         return int(clean, 16)
     raise ValueError(f"expected an ID as 'dengine-sm lease grant' prints it, observed {text!r}")
