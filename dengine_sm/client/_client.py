@@ -310,7 +310,8 @@ class Client:
         """
         if (key is None) == (prefix is None):
             raise TypeError("expected a key or a prefix")
-        if not isinstance(given := prefix if key is None else key, bytes):
+        given = prefix if key is None else key
+        if not isinstance(given, bytes):
             raise TypeError(f"expected a key or a prefix as bytes, observed {given!r:.80}")
         return watches.watch(self.servers, key, prefix, start_revision)
 
@@ -510,6 +511,7 @@ class Client:
         status = await self._call(node_pb.StatusRequest(), node_pb.StatusResponse, writes=False)
         newest = _log_id(status.snapshot.last_included)
         has_log_details = status.HasField("last_log_id")  # servers before 0.2 do not send it
+
         return {
             "name": status.name,
             "backend": status.backend,
@@ -603,9 +605,12 @@ def _history(start: node_pb.Moment) -> dict[str, Any]:
 
 
 # For `connect`, which encodes calls in its callers' threads.
-query_encoded, send_envelope = Client._query, Client._propose_envelope
+query_encoded = Client._query
+send_envelope = Client._propose_envelope
+
 # For the command line's commands, which call methods that `Client` does not offer.
-call_service, stream_pieces = Client._call, Client._pieces
+call_service = Client._call
+stream_pieces = Client._pieces
 
 
 async def send_keyed(client: Client, command: bytes) -> ApplyResult:

@@ -166,7 +166,8 @@ class Servers:
             ClientError: the last server's error.
         """
         self.check_loop()
-        data, refusing = request.SerializeToString(), set[int]()
+        data = request.SerializeToString()
+        refusing: set[int] = set()
 
         async def ask(index: int, channel: Channel) -> tuple[int, bytes | ClientError]:
             try:
@@ -233,7 +234,7 @@ class Servers:
         first = self.current
         count = len(self._channels)
         error = self._closed()
-        refusing = set[int]()
+        refusing: set[int] = set()
         order = [*range(first, count), *range(first)]
         for asked, index in enumerate(order):  # the loop may append to `order`
             left_s = deadline_s - loop.time()

@@ -66,7 +66,8 @@ def _blocking(
 
     @functools.wraps(method)
     def call(self: _Blocking[T], /, *args: P.args, **kwargs: P.kwargs) -> R:
-        context, trace = decimal.getcontext(), tracing.current()
+        context = decimal.getcontext()
+        trace = tracing.current()
 
         async def in_callers_context() -> R:
             with decimal.localcontext(context), tracing.under(trace):

@@ -157,7 +157,8 @@ def watch(
                             yield exc
                             continue
                         response = _response(pb.WatchResponse, message, revision, newest)
-                        backoff.failures, newest = 0, response.header.revision
+                        backoff.failures = 0
+                        newest = response.header.revision
                         for event in map(_event, response.events):
                             if repeats and event.revision == revision:
                                 repeats -= 1
