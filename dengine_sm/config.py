@@ -44,7 +44,8 @@ def _names_only(options: Any) -> str:
 
 def _data_dir(text: str) -> Path:
     try:
-        if location_text.is_url(text := location_text.expanded(text)) and not inputs.has_data(text):
+        text = location_text.expanded(text)
+        if location_text.is_url(text) and not inputs.has_data(text):
             raise ValueError("expected a directory, observed a URL; that belongs in [log] url")
         return location_text.directory_path(text)
     except ConfigError as exc:
@@ -249,7 +250,10 @@ class HistorySection:
         _init_history(self, **({"max_age_s": 0} if given == {"max_bytes": 0} else given))
 
 
-@functools.wraps(_init_limits := HistorySection.__init__)
+_init_limits = HistorySection.__init__
+
+
+@functools.wraps(_init_limits)
 def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
     _init_limits(self, *args, **kwargs)
     given = [*map(is_given, (*args, *kwargs.values()))]
@@ -374,7 +378,8 @@ def _listen_address(text: str) -> str:
 
     etcd accepts a list of URLs there, so the error for a list says what to write instead.
     """
-    if len(addresses := inputs.items(text)) > 1:
+    addresses = inputs.items(text)
+    if len(addresses) > 1:
         port = _address(addresses[0]).rpartition(":")[2]
         raise ValueError(
             f"expected one address, observed {masked(text)!r}; a node listens on one only: "
@@ -387,7 +392,9 @@ def _file_name(value: str | os.PathLike[str]) -> str:
     return os.fspath(value) if isinstance(value, os.PathLike) else value
 
 
-_ADDRESS, _LISTEN, _FILE = {"parse": _address}, {"parse": _listen_address}, {"parse": inputs.path}
+_ADDRESS = {"parse": _address}
+_LISTEN = {"parse": _listen_address}
+_FILE = {"parse": inputs.path}
 
 
 @retired(max_message_bytes=Retired(20 << 20, to=("max_request_bytes", "max_answer_bytes")))
@@ -532,7 +539,8 @@ def load_config(
     sources = [] if path is None else [str(path)]
     cancels_log = ""
     for name, place, text in _variables(environ):
-        if not inputs.unquote(text) and overrides.get(dotted := ".".join(place)) is None:
+        dotted = ".".join(place)
+        if not inputs.unquote(text) and overrides.get(dotted) is None:
             if dotted == "log.url" and _value_at(document, place):
                 cancels_log = name
             elif not _may_empty(name, dotted, _value_at(document, place)):
@@ -751,7 +759,8 @@ def sections_to_toml(document: Mapping[str, Any]) -> str:
             # With a log URL, an omitted `name` or `data_dir` means the host name or a cache.
             # Writing the default value would change that, so the line is commented out.
             is_unset = has_url and section == "node" and not is_given(value)
-            lines.append(f"{'# ' * is_unset}{name} = {_toml(value)}")
+            line = f"{name} = {_toml(value)}"
+            lines.append(f"# {line}" if is_unset else line)
     return "\n".join(lines).lstrip() + "\n"
 
 
