@@ -60,7 +60,8 @@ class TargetAgent(Agent):
             with closing(Retrying(self._open(self._name))) as target, TemporaryDirectory() as files:
                 source = InContinuousBackup(target, Path(files))
                 log_range = range_of(source, None, None)
-                branch = source.branch_at(index := log_range.last.index)
+                index = log_range.last.index
+                branch = source.branch_at(index)
                 note = Note(may_take_over=True, parent=branch.number, fork=index)
                 restore_range(log_range, Path(directory), "", lambda _: None, note=note)
 
@@ -138,4 +139,8 @@ async def _patiently(call: Callable[[], Awaitable[None]]) -> None:
 
 def _result(target: Any, method: str, *arguments: Any) -> Any:
     result = getattr(target, method)(*arguments)
-    return digest(result) if method == "read" else [*result] if method == "list" else "done"
+    if method == "read":
+        return digest(result)
+    if method == "list":
+        return [*result]
+    return "done"

@@ -15,6 +15,7 @@ class TestTarget(BackupTargetTests):
     @pytest.fixture
     def open_backup_target(self, request: pytest.FixtureRequest) -> Open:
         """Return a function that opens backups whose names begin with a new scratch name."""
-        url, stem = request.config.getoption("--dengine-sm-backup-target"), random_name()
+        url = request.config.getoption("--dengine-sm-backup-target")
+        stem = random_name()
         request.node.user_properties.append(("scratch_backups", [f"{stem}*"]))
         return lambda name: open_scratch(url, stem + name)

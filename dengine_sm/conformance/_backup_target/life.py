@@ -146,7 +146,8 @@ class TargetLife(Life):
         await self._start()
 
     async def _restored(self) -> str:
-        await self.witness.ask("restore", path := str(self.root / f"copy{next(self.numbers)}"))
+        path = str(self.root / f"copy{next(self.numbers)}")
+        await self.witness.ask("restore", path)
         return path
 
     async def restore(self) -> None:
@@ -165,7 +166,9 @@ class TargetLife(Life):
         await self.write()
 
     async def _expect_create(self, host: Host, name: str, data: bytes) -> None:
-        expected = "done" if self._objects.setdefault(name, new := digest(data)) == new else _EXISTS
+        new = digest(data)
+        stored = self._objects.setdefault(name, new)
+        expected = "done" if stored == new else _EXISTS
         observed = await host.ask("call", "create", name, data)
         expect("the outcome of create", f"{name}: {expected}", f"{name}: {observed}")
 
@@ -219,7 +222,8 @@ class TargetLife(Life):
 
         await together(create(names[start::2]) for start in range(2))
 
-        await self.connect(reader := await self.host())
+        reader = await self.host()
+        await self.connect(reader)
         for name in names[0], *self.rng.sample(names, 10), names[-1]:
             await self._expect_read(reader, name)
 
@@ -302,7 +306,8 @@ class TargetLife(Life):
         The second caller lists, reads and creates that name. It must see the whole object or none.
         The first caller's object has `times` times 100 kB.
         """
-        ours, theirs = self._content() * times, self._content()
+        ours = self._content() * times
+        theirs = self._content()
 
         async def rival(host: Host) -> str:
             listed = await host.ask("call", "list", "")
@@ -338,9 +343,8 @@ class TargetLife(Life):
             await host.ask("open_and_list", self._neighbour)
             await self._expect_create(host, other, self._content())
 
-        attempt = await disturbed(
-            "create", name, data := self._content(), rival=rival, may_raise=_EXISTS
-        )
+        data = self._content()
+        attempt = await disturbed("create", name, data, rival=rival, may_raise=_EXISTS)
         if not attempt.has_returned:
             await self.witness.ask("call", "create", name, data)
         self._objects[name] = digest(data)
@@ -352,7 +356,8 @@ class TargetLife(Life):
         require("create of a name that is taken", not attempt.has_returned, _EXISTS, "no error")
 
     async def _read(self, disturbed: Disturbed, name: str, _: str) -> None:
-        await self._expect_create(self.witness, name, data := self._content())
+        data = self._content()
+        await self._expect_create(self.witness, name, data)
         rival = partial(self._expect_delete, name=name)
         attempt = await disturbed("read", name, rival=rival, in_a_race=_MISSING)
         if attempt.has_returned:
@@ -366,7 +371,8 @@ class TargetLife(Life):
             self._compare_names(name[:-1], attempt.value, name)
 
     async def _delete(self, disturbed: Disturbed, name: str, other: str) -> None:
-        await self._expect_create(self.witness, name, data := self._content())
+        data = self._content()
+        await self._expect_create(self.witness, name, data)
         rival = partial(self._expect_create, name=other, data=data)
         if not (await disturbed("delete", name, rival=rival)).has_returned:
             if (left := await self.witness.ask("call", "read", name)) != _MISSING:

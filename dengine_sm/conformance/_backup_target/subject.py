@@ -58,7 +58,8 @@ class Retrying:
             except TargetUnavailableError:
                 if time.monotonic() > deadline_s:
                     raise
-            time.sleep(pause_s := min(2 * pause_s, 0.8))
+            pause_s = min(2 * pause_s, 0.8)
+            time.sleep(pause_s)
 
     def create(self, name: str, data: bytes) -> None:
         try:
@@ -106,7 +107,8 @@ def probe(url: str) -> list[str]:
             f"in --backup 's3://bucket/{PLACEHOLDER}'. It stands for a new name"
         )
 
-    check_url(url.replace(PLACEHOLDER, name := random_name()))
+    name = random_name()
+    check_url(url.replace(PLACEHOLDER, name))
     with closing(Retrying(open_scratch(url, name))) as target:
         target.timeout_s = 3
         try:

@@ -167,7 +167,8 @@ class BackupTargetTests(_LifeTests):
         def race(target: BackupTarget, name: str, number: int) -> bytes | None:
             start.wait()
             with suppress(ObjectExistsError):
-                target.create(name, data := bytes([number]) * 100_000)
+                data = bytes([number]) * 100_000
+                target.create(name, data)
                 return data
             return None
 

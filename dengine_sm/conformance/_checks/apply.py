@@ -77,7 +77,8 @@ class ApplyChecks:
                 if failure.call == "apply_chunk":
                     has_failed = True
                     case.history = [f"apply_chunk() with a full disk: {failure.error}"]
-                    (last, state), (last_after, state_after) = failure.before, failure.after
+                    last, state = failure.before
+                    last_after, state_after = failure.after
                     case.expect("last_applied()", last, last_after or last)
                     for name, value in state_after.items():
                         case.expect_agreement(name, state[name], value)

@@ -76,13 +76,16 @@ class Delay:
     def _delayed(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         chunks_seen = -1
         while not self._released.wait(self._stalled_s):
-            if chunks_seen == (chunks_seen := self.chunks):
+            chunks_now = self.chunks
+            if chunks_now == chunks_seen:
                 self._released.set()
+            chunks_seen = chunks_now
         return function(*args, **kwargs)
 
     @contextmanager
     def _delaying(self) -> Iterator[None]:
-        submit, start = ThreadPoolExecutor.submit, threading.Thread.start
+        submit = ThreadPoolExecutor.submit
+        start = threading.Thread.start
 
         def submit_delayed(pool: ThreadPoolExecutor, /, *job: Any, **kwargs: Any) -> Future[Any]:
             if not _IS_SNAPSHOT.get():
@@ -181,7 +184,8 @@ def overtake(
     directory = case.trial.directory()
     delay = Delay(_STALLED_S * (5 if is_heavy else 1))
     driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
-    driver.note("  its remaining work waits for the next chunk" + "s and a flush" * is_heavy)
+    awaited = "the next chunks and a flush" if is_heavy else "the next chunk"
+    driver.note(f"  its remaining work waits for {awaited}")
     case.note_log(chunks)
     blocks = [*map(driver.with_format, chunks)]
     try:

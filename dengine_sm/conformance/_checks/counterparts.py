@@ -44,13 +44,15 @@ def lost_answers(*runs: Sequence[Answers]) -> Iterator[tuple[int, str]]:
         runs: three lists with the answers in each state: of the old version, of the new version
             after a replay of the log, and of the new version after an upgrade.
     """
-    old, replayed, upgraded = (
-        [
+    split_runs: list[list[dict[str, _Parts]]] = []
+    for run in runs:
+        states: list[dict[str, _Parts]] = [
             {name: {(): repr(answers[name]), **_parts(answers[name])} for name in answers}
             for answers in run
         ]
-        for run in runs
-    )
+        split_runs.append(states)
+    old, replayed, upgraded = split_runs
+
     columns = _columns(replayed)
     by_pattern = defaultdict(list)
     for place, column in columns.items():
@@ -100,7 +102,8 @@ def _parts(value: Any) -> _Parts:
     has, such as its id.
     """
     parts: _Parts = {}
-    match value := _parsed(value):
+    value = _parsed(value)
+    match value:
         case dict():
             rows = {repr(key): _parts(item) for key, item in value.items()}
             parts = {(repr(key), "key"): str(key) for key in value}
@@ -134,9 +137,11 @@ def _parsed(value: Any) -> Any:
 
 
 def _columns(run: Sequence[dict[str, _Parts]]) -> dict[tuple[str, tuple[Hashable, ...]], _Column]:
-    places = dict.fromkeys(
-        (name, path) for answers in run for name in answers for path in answers[name]
-    )
+    places: dict[tuple[str, tuple[Hashable, ...]], None] = {}
+    for answers in run:
+        for name, parts in answers.items():
+            places |= dict.fromkeys((name, path) for path in parts)
+
     return {
         (name, path): tuple(answers[name].get(path) for answers in run) for name, path in places
     }

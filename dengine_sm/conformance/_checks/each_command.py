@@ -69,7 +69,8 @@ class _Search:
         self._examples = WRITES if trial.is_key_value else trial.given_examples
         self._kinds: dict[bytes, int | bytes] = {
             command: number for number, kind in enumerate(trial.kinds) for command in kind
-        } | {example: example for example in self._examples}
+        }
+        self._kinds.update({example: example for example in self._examples})
         self._chosen: Counter[object] = Counter()
 
     def first_finding(self, histories: Iterable[list[_Step]]) -> Finding | None:
@@ -125,7 +126,7 @@ class _Search:
         snapshot, and a rejected command gets none unless it changes what reads show.
         """
         trial = self._trial
-        steps = list[_Step]()
+        steps: list[_Step] = []
         # If a command raises, the history ends at that command. The exception is not reported here,
         # because `run` applies the same command and reports it.
         with Case(trial, trial.with_settings([commands])) as case:
@@ -134,8 +135,11 @@ class _Search:
             for command, entry in zip(commands, case.chunks[-1], strict=True):
                 steps.append(_Step([command], False))
                 (result,) = driver.apply(EntryBlock.of([entry]))
-                before, after = after, driver.state()
-                is_shown, growth = differ(before, after), after["len()"] - before["len()"]
+                before = after
+                after = driver.state()
+
+                is_shown = differ(before, after)
+                growth = after["len()"] - before["len()"]
                 effect = self._kinds.get(entry.data), is_shown, growth > 0, growth < 0
                 most = trial.effort(3, 30, 300) if is_shown else trial.effort(1, 10, 100)
                 if (is_shown or result.succeeded) and self._chosen[effect] < most:
@@ -158,7 +162,8 @@ class _Search:
             return []
 
         with Case(trial, trial.with_settings([commands])) as case:
-            driver, entries = case.open(applied=case.chunks[:-1]), iter(case.chunks[-1])
+            driver = case.open(applied=case.chunks[:-1])
+            entries = iter(case.chunks[-1])
             for done, step in enumerate(steps, 1):
                 chunk = EntryBlock.of([next(entries) for _ in step.commands])
                 if not step.has_snapshot:

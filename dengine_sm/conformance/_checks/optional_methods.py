@@ -28,11 +28,13 @@ def reproducible_snapshots(trial: Trial) -> None:
         def expect_checksum(how: str, driver: Driver) -> None:
             _expect_identical(case, how, first, expected, case.snapshot(driver))
 
-        first, half = case.open(applied=case.chunks), len(case.chunks) // 2
+        first = case.open(applied=case.chunks)
+        half = len(case.chunks) // 2
         expected = case.snapshot(first)
         expect_checksum("that is repeated", first)
 
-        other = case.open(home := trial.directory(), name="another machine")
+        home = trial.directory()
+        other = case.open(home, name="another machine")
         other.apply_all([entry] for chunk in case.chunks[:half] for entry in chunk)
         middle = case.snapshot(other)
         if trial.subject.is_durable:
@@ -48,7 +50,8 @@ def reproducible_snapshots(trial: Trial) -> None:
         expect_checksum("after an install", installed)
 
     trial.explore(run)
-    trial.attempt(run, chunks := trial.sample(trial.effort(400, 2000, 20_000)))
+    chunks = trial.sample(trial.effort(400, 2000, 20_000))
+    trial.attempt(run, chunks)
     if trial.findings:
         return
 
@@ -84,7 +87,7 @@ class _Asked:
 
     def __init__(self, machine: Any) -> None:
         self._machine = machine
-        self.keys = dict[bytes, None]()
+        self.keys: dict[bytes, None] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
@@ -132,7 +135,8 @@ def several_keys(trial: Trial) -> None:
         keys = [*reversed(known_keys), b"no such key", *known_keys]
         case.expect("get_many([])", [], [*read(driver.machine, "get_many", [])])
 
-        driver, states = case.open(), []
+        driver = case.open()
+        states: list[list[Any]] = []
         for chunk in ((), *case.chunks):
             if chunk:
                 driver.apply(chunk)

@@ -134,7 +134,8 @@ class ReadChecks:
                 not_bound("the machine is not key-value")
             return
 
-        most_key, most_value = trial.limits.max_key_bytes, trial.limits.max_value_bytes
+        most_key = trial.limits.max_key_bytes
+        most_value = trial.limits.max_value_bytes
         rows = {bytes([number]) * 3: bytes([number]) for number in range(256)}
         rows |= dict.fromkeys(KEYS, b"")
         # The bytes are random, because an engine's limit may apply after compression.

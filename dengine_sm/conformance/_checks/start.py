@@ -93,7 +93,8 @@ class StartChecks(HoldingFixtures):
                 )
 
             for kind in _rising(held):
-                more, what = held[-1][kind] - held[-2][kind], f"{_INTERVAL} more starts and stops"
+                more = held[-1][kind] - held[-2][kind]
+                what = f"{_INTERVAL} more starts and stops"
                 if more >= _INTERVAL * 0.8:  # other threads may end meanwhile
                     case.expect(f"{kind} after {what}", "no more", f"{more} more")
                 else:
@@ -231,6 +232,7 @@ def _calls(machine: Any, parent: Path, chunk: Sequence[Entry]) -> dict[str, Call
     last = chunk[-1].log_id
     metadata = SnapshotMetadata(last, bytes(32))
     snapshot = Path(tempfile.mkdtemp(dir=parent))
+
     arguments: dict[str, tuple[Any, ...]] = {
         "apply_chunk": (chunk,),
         "last_applied": (),

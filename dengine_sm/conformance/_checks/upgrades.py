@@ -48,10 +48,8 @@ _MOST_EXAMPLES = 40
 def check_readable_formats(trial: Trial) -> None:
     """Test the upgrade from each of `earlier_versions`; report the other formats as not tested."""
     current_format = getattr(trial.unstarted, "snapshot_format", "")
-    readable, given = (
-        [current_format, *getattr(trial.unstarted, "readable_formats", ())],
-        {current_format},
-    )
+    readable = [current_format, *getattr(trial.unstarted, "readable_formats", ())]
+    given = {current_format}
     for earlier in trial.subject.earlier_versions:
         with trial.case() as case:
             case.history.append(f"the earlier version {earlier}")
@@ -59,7 +57,8 @@ def check_readable_formats(trial: Trial) -> None:
                 earlier = adapted(earlier)
                 format = getattr(earlier(trial.directory()), "snapshot_format", "")
             else:
-                format = as_declared((snapshot := _newest_in(Path(earlier))).metadata.format)
+                snapshot = _newest_in(Path(earlier))
+                format = as_declared(snapshot.metadata.format)
 
             given.add(format)
             if format not in readable:
@@ -78,7 +77,8 @@ def check_readable_formats(trial: Trial) -> None:
 def _newest_in(directory: Path) -> PublishedSnapshot:
     if not (markers := [*directory.glob("SNAPSHOT"), *directory.glob("snapshots/*[0-9]/SNAPSHOT")]):
         raise ValueError(f"{directory}: expected a data directory with a snapshot, or a snapshot")
-    (snapshot := describe(max(markers).parent)).verify()
+    snapshot = describe(max(markers).parent)
+    snapshot.verify()
     return snapshot
 
 
@@ -243,11 +243,16 @@ def _without_added(
     while indexes := _newly_accepted(trial, earlier, format, chunks):
         # The later commands may be accepted only as a consequence of the first.
         added.add(next(iter(indexes.values())))
+
         index = count(1)
-        chunks = [
-            [(b"" if next(index) in indexes else command, wait_ms) for command, wait_ms in chunk]
-            for chunk in chunks
-        ]
+        emptied: list[list[tuple[bytes, int]]] = []
+        for chunk in chunks:
+            commands = [
+                (b"" if next(index) in indexes else command, wait_ms) for command, wait_ms in chunk
+            ]
+            emptied.append(commands)
+        chunks = emptied
+
     return chunks
 
 
@@ -293,9 +298,8 @@ def _accepts_in_old_state(case: Case, earlier: Create, format: str, at: int) -> 
 
 def _warn_of_added(trial: Trial, format: str, added: set[bytes]) -> None:
     for kind in trial.kinds:
-        if commands := sorted(
-            added.intersection(kind), key=lambda command: (len(command), command)
-        ):
+        commands = sorted(added.intersection(kind), key=lambda command: (len(command), command))
+        if commands:
             names = ", ".join(map(trial.describe, commands[:_MOST_NAMED]))
             if len(commands) > _MOST_NAMED:
                 names += f" and {len(commands) - _MOST_NAMED} more"
@@ -335,7 +339,8 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
     directory = trial.directory() / "snapshot"
     try:
         with closing(_open(case, earlier, home)) as old:
-            results, metadata = old.apply(log), old.snapshot(directory)
+            results = old.apply(log)
+            metadata = old.snapshot(directory)
         with closing(_open(case, earlier)) as old:
             # The old answers are taken after a reload, because no upgrade can recover what the
             # earlier version's own snapshot loses.
@@ -347,7 +352,8 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
 
     history = [f"{format!r} applies {case.describe(entry.data)}" for entry in log if entry.data]
     case.history = [*history]
-    replayed_results = (replayed := case.open(name=_REPLAYED)).apply(log)
+    replayed = case.open(name=_REPLAYED)
+    replayed_results = replayed.apply(log)
     if _has_same_commands(trial, format):
         what = f"result of an entry, although same_commands_as lists {format!r}"
         case.expect_same_results(what, log, *map(_without_reasons, (results, replayed_results)))
@@ -361,17 +367,20 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
 
     new = {_REPLAYED: _answers(trial, replayed, last, later)}
     case.history = [*history]
-    (installed := case.open()).install(metadata, directory)
+    installed = case.open()
+    installed.install(metadata, directory)
     case.expect("last_applied() after an upgrade", log.last_id, installed.last_applied())
     new[_INSTALLED] = _answers(trial, installed, last, later)
     if len(log) % 2:
         case.history = [*history]
-        (installed := case.open()).install(metadata, directory)
+        installed = case.open()
+        installed.install(metadata, directory)
         _go_on(case, installed, last)
 
     if trial.subject.is_durable:
         with suppress(StorageError):  # the node rebuilds a state that does not open
-            if (opened := case.open(home, name=_OPENED)).last_applied() == log.last_id:
+            opened = case.open(home, name=_OPENED)
+            if opened.last_applied() == log.last_id:
                 new[_OPENED] = _answers(trial, opened, last, later)
 
     pairs = zip(results, replayed_results, strict=True)

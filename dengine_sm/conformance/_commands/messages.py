@@ -153,7 +153,10 @@ class Message:
     def constant(self) -> bytes:
         """The encoded message. For a message with references, use `encoded` instead."""
         words, document = self.tree
-        parts = [part for pair in words for part in pair] + (document if self.form == "raw" else [])
+        parts = [part for pair in words for part in pair]
+        if self.form == "raw":
+            parts += document
+
         head = b"".join(map(bytes_of, parts))
         with suppress(UnicodeError):  # CBOR has no surrogates
             return head + ENCODERS[self.form](document) if self.form in ("json", "cbor") else head
@@ -237,7 +240,9 @@ def _pairs(text: str, words: re.Pattern[str]) -> list[list[Any]]:
     pairs: list[list[Any]] = [
         [gap, _word(word)] for gap, word in zip(parts[::2], parts[1::2], strict=True)
     ]
-    return pairs + [[end]] * bool(end)
+    if end:
+        pairs.append([end])
+    return pairs
 
 
 def _document(data: bytes, text: str, is_text: bool) -> Message | None:
@@ -257,7 +262,8 @@ def _document(data: bytes, text: str, is_text: bool) -> Message | None:
             # account for all of the bytes.
             is_whole = len(codec.encode(value)) >= len(data) - start
             if is_whole and isinstance(value, dict | list):
-                return Message("cbor", [[[data[:start]]] * start, value])
+                prefix = [[data[:start]]] if start else []
+                return Message("cbor", [prefix, value])
     return None
 
 

@@ -33,7 +33,8 @@ def ordinary_fields(command: bytes) -> list[Field]:
         return message.fields[1 : messages.MOST_OFFSET]
     fields = [field for field in message.fields if type(field.value) in (str, bytes, int, float)]
     has_verb = len(fields) > 1 and fields[0].form == "words" and text_of(fields[0]).isalpha()
-    return fields[has_verb : messages.MOST_FIELDS]
+    first = 1 if has_verb else 0
+    return fields[first : messages.MOST_FIELDS]
 
 
 def text_of(field: Field) -> str:
@@ -192,11 +193,15 @@ def varied(examples: Sequence[bytes]) -> list[bytes]:
     A variant has other values in one or two fields. The values come from a small pool, so that
     different commands often refer to the same item, such as one account.
     """
-    rng, known, variants = Random(0), values_in(examples), []  # noqa: S311 - no secret
+    rng = Random(0)  # noqa: S311 - no secret
+    known = values_in(examples)
+
+    variants: list[bytes] = []
     for command in rng.choices(examples, k=_MOST_VARIANTS):
         for _ in range(rng.choice([1, 1, 2])):
             if fields := ordinary_fields(command):
-                text = text_of(field := rng.choice(fields))
+                field = rng.choice(fields)
+                text = text_of(field)
                 # A value that is taken from the examples makes two commands or fields name the same
                 # item, as in a transfer to oneself.
                 from_examples = [

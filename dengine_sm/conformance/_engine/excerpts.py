@@ -39,7 +39,9 @@ def noting_upkeep(note: Callable[[str], None], directory: Path) -> Callable[[str
     def note_with_upkeep(line: str) -> None:
         nonlocal files, previous
         if method_of(previous) in ("write", "flush", "open", "close"):
-            effect = effect_on(files, files := files_in(directory))
+            files_before = files
+            files = files_in(directory)
+            effect = effect_on(files_before, files)
             if upkeep := upkeep_in(effect):
                 note(Upkeep(f"  which {shown_effect(upkeep)}"))
 
@@ -75,7 +77,9 @@ def calls_about(key: bytes | None, opening: str | None, calls: Sequence[str]) ->
     if latest.get("flush", 0) > min(writes, default=0):
         kept.add(latest["flush"])
     if restart := latest.get("open"):
-        kept |= {restart - 1 - isinstance(calls[restart - 1], Upkeep), restart - 1, restart}
+        kept |= {restart - 1, restart}
+        if isinstance(calls[restart - 1], Upkeep):
+            kept.add(restart - 2)
 
     for position in _suspect_upkeep(calls, max(writes, default=0)):
         kept |= {position - 1, position}
@@ -129,5 +133,6 @@ def _left_out(calls: Iterable[str]) -> str:
     """
     counts = Counter(map(method_of, calls))
     parts = [f"{counts[name]} of {name}()" for name in _COUNTED if counts[name]]
-    parts += ["reads"] * any(counts[name] for name in ("get", "get_many", "scan"))
+    if any(counts[name] for name in ("get", "get_many", "scan")):
+        parts.append("reads")
     return f"  (calls left out: {', '.join(parts) or counts.total()})"

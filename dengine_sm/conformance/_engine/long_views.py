@@ -49,21 +49,21 @@ def hold(engine: ModelledEngine, seconds: float, writes: int) -> Iterator[None]:
     compare_next = scanned_view.begin_scan()
     compare_next(10)
 
-    changed_keys, writes_made = [*keys[:: _ROWS // 20], keys[-1], b"new"], 0
+    changed_keys = [*keys[:: _ROWS // 20], keys[-1], b"new"]
+    writes_made = 0
     end_s = time.monotonic() + seconds
-    while (now_s := time.monotonic()) < end_s or (
-        writes_made < writes and now_s < end_s + _GRACE_S
-    ):
+    while True:
+        now_s = time.monotonic()
+        may_catch_up = writes_made < writes and now_s < end_s + _GRACE_S
+        if now_s >= end_s and not may_catch_up:
+            break
+
         # A slow engine gets fewer writes in all. Each tick makes at least one write, which lets the
         # engine expire old versions of rows.
         while True:
-            engine.write(
-                {
-                    changed_keys[writes_made % len(changed_keys)]: rng.randbytes(8)
-                    if writes_made % 5
-                    else None
-                }
-            )
+            key = changed_keys[writes_made % len(changed_keys)]
+            value = rng.randbytes(8) if writes_made % 5 else None
+            engine.write({key: value})
             writes_made += 1
             if writes_made >= writes or time.monotonic() > now_s + _TICK_S:
                 break

@@ -153,7 +153,8 @@ def _attempt(
         except Exception as exc:
             owner = engine.called[0]
             if isinstance(exc, MismatchError):
-                key, owner = exc.key, exc.owner
+                key = exc.key
+                owner = exc.owner
             case.history = calls_about(key, engine.opening_of(owner), shorten(case.history))
             if isinstance(exc, MismatchError):
                 if exc.is_from_restart:

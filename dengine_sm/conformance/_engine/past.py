@@ -179,7 +179,8 @@ def _plan(old: dict[bytes, bytes]) -> dict[int, list[dict[bytes, bytes | None]]]
     rows. Some rows change again in later rounds, so the plan has more than `_ROUNDS` rounds.
     """
     plan: dict[int, list[dict[bytes, bytes | None]]] = defaultdict(lambda: [{}, {}, {}])
-    keys, size = [*old], len(old) // _ROUNDS
+    keys = [*old]
+    size = len(old) // _ROUNDS
     lengths = cycle([0, 8, _ROW_BYTES, 3 * _ROW_BYTES, None])  # None restores the old value
     for number in range(_ROUNDS):
         part = keys[number * size : (number + 1) * size]
@@ -232,7 +233,8 @@ class _Changed:
 
     def compare(self) -> None:
         """Read the changed rows in every way, and scan all rows."""
-        engine, keys = self._engine, [*self.watched]
+        engine = self._engine
+        keys = [*self.watched]
         self._get(keys)
         engine.get_many(keys[:MOST_KEYS])
         with engine.view() as view:
@@ -266,7 +268,8 @@ def each_write_beside_a_view(trial: Trial, engine: ModelledEngine) -> None:
             engine.write({key: value})
 
         with engine.view() as view:
-            if compare_next := view.begin_scan() if is_scanning else None:
+            compare_next = view.begin_scan() if is_scanning else None
+            if compare_next:
                 compare_next(1)
             for step, value in enumerate(change, 1):
                 engine.write({key: value and value * step})

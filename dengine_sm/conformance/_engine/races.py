@@ -28,7 +28,9 @@ _CHANGES = (b"old", b"new"), (b"old", None), (None, b"new")
 
 
 def _get(engine: Engine, keys: Sequence[bytes], allowed: Sequence[_Values]) -> None:
-    if (value := engine.get(keys[0])) not in (values := [state[0] for state in allowed]):
+    value = engine.get(keys[0])
+    values = [state[0] for state in allowed]
+    if value not in values:
         observed = repr(value) + defined_at(engine, "get")
         raise MismatchError("Engine.get() during a write", f"one of {values}", observed)
 
@@ -55,10 +57,11 @@ def paused_reads(trial: Trial, engine: ModelledEngine) -> None:
     """
     most = trial.if_fast(trial.effort(30, 120, 600))
     races = [*product((_get, _view), _CHANGES)][: trial.effort(4, 6, 6)]
-    pairs = [
-        [[b"%d %03d %d" % (race, attempt, row) for row in (1, 2)] for attempt in range(most + 2)]
-        for race in range(len(races))
-    ]
+    pairs: list[list[list[bytes]]] = []
+    for race in range(len(races)):
+        stems = [b"%d %03d" % (race, attempt) for attempt in range(most + 2)]
+        pairs.append([[stem + b" 1", stem + b" 2"] for stem in stems])
+
     for (_, (old, _)), race_keys in zip(races, pairs, strict=True):
         engine.write({key: old for keys in race_keys for key in keys if old})
 
@@ -123,7 +126,7 @@ def _race(
     Within `without_threads`, nothing is paused, and the result is 0. The write is then made between
     two reads, while a view is open.
     """
-    keys, steps = [*rows][:2], 0
+    keys = [*rows][:2]
     allowed = [[*map(source.get, keys)] for source in (engine.rows, rows)]
     reading = partial(read_beside, "a read", read, engine.engine, keys, allowed)
     names: dict[_Read, str] = {
@@ -131,6 +134,8 @@ def _race(
         _view: "a view",
         _get_and_view: "Engine.get and a view",
     }
+
+    steps = 0
     if not has_other_threads():
         engine.note(f"a read of {keys[0]!r} with {names[read]}")
         reading()

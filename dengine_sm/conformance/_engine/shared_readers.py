@@ -31,7 +31,8 @@ _ROWS = 200
 _THREADS = 3
 _STOPS = 3
 _BLOCKED_S = 2.0
-_OVERWRITES, _VALUE_BYTES = 96, 128 << 10
+_OVERWRITES = 96
+_VALUE_BYTES = 128 << 10
 
 
 def shared_readers(trial: Trial) -> None:
@@ -180,11 +181,14 @@ def _read_beside_stops(
         os.kill(writer.pid, signal.SIGSTOP)
         try:
             time.sleep(0.002)  # the signal takes effect later
-            is_blocked = not wait([reading := pool.submit(read)], _BLOCKED_S).done
+            reading = pool.submit(read)
+            is_blocked = not wait([reading], _BLOCKED_S).done
         finally:
             os.kill(writer.pid, signal.SIGCONT)
 
-        if (blocked := blocked + is_blocked) > 1:
+        if is_blocked:
+            blocked += 1
+        if blocked > 1:
             writer.kill()
             raise MismatchError("a shared view beside a stopped writer", "no wait", "it waits")
 
@@ -225,7 +229,8 @@ def _lost_views(case: Case, directory: Path) -> None:
     with _writer(trial.subject, directory) as writer:
         most = max(growth_bytes(), 0) + _OVERWRITES * _VALUE_BYTES // 3
         note("kill(a shared reader that holds a view)")
-        next(holder := trial.spawn(_hold_a_view, directory))
+        holder = trial.spawn(_hold_a_view, directory)
+        next(holder)
         trial.kill(holder)
         expect_reuse("a reader was killed")
         with _reader(trial.subject, directory) as reader, reference_counting_only():

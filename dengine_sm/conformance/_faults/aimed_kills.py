@@ -221,16 +221,24 @@ def _survey(
         began_s = work_s()
         make(owner, directory, *call)
         spent_s += work_s() - began_s
-        if effect := effect_on(files, files := files_in(directory)):
+
+        files_before = files
+        files = files_in(directory)
+        if effect := effect_on(files_before, files):
             by_effect[effect].append(_Aim(position, spent_s, upkeep_in(effect)))
         if spent_s > most_s or len(files) > _MOST_FILES:
             break
 
-    ranked = [
-        (turn + (not losses_in(effect)) + 2 * (calls[aim.at][0] in _RESTARTS), aim.at, aim)
-        for effect, aims in by_effect.items()
-        for turn, aim in enumerate([aims[0], aims[:3][-1], aims[-1]])
-    ]
+    ranked: list[tuple[int, int, _Aim]] = []
+    for effect, aims in by_effect.items():
+        for turn, aim in enumerate([aims[0], aims[:3][-1], aims[-1]]):
+            rank = turn
+            if not losses_in(effect):
+                rank += 1
+            if calls[aim.at][0] in _RESTARTS:
+                rank += 2
+            ranked.append((rank, aim.at, aim))
+
     yield [*dict.fromkeys(aim for *_, aim in sorted(ranked))]
 
 
@@ -242,7 +250,9 @@ def _die(
     If the last call returns before that, yield True instead.
     """
     files: Files | None = None
-    effects, looks, lock = Counter[Effect](), Counter[str](), threading.Lock()
+    effects: Counter[Effect] = Counter()
+    looks: Counter[str] = Counter()
+    lock = threading.Lock()
 
     def watch(_frame: object, event: str, function: Any) -> None:
         nonlocal files
@@ -254,8 +264,10 @@ def _die(
             if looks[function.__name__] > _MOST_LOOKS:
                 return
             with lock:  # no other thread may begin its next change before the exit
+                files_before = files
+                files = files_in(directory)
                 # The many writes that fill one file count as a few changes.
-                if effect := effect_on(files, files := files_in(directory)):
+                if effect := effect_on(files_before, files):
                     effects[effect] = min(effects[effect] + 1, _MOST_REPEATS)
                 if effects.total() >= changes:
                     # Exit with an error status. This may be a child process of the plugin, which
@@ -307,7 +319,9 @@ def _go_on(
         make(owner, kill.directory, *call)
         count += 1
 
-        effect = effect_on(files, files := files_in(kill.directory))
+        files_before = files
+        files = files_in(kill.directory)
+        effect = effect_on(files_before, files)
         # If the killed call has already created a file, the repeated upkeep replaces that file. So
         # a replacement also counts as the awaited creation.
         awaited_changes -= effect | {

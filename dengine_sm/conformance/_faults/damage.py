@@ -41,7 +41,10 @@ def _damages(
         if bits and path == paths[0]:
             yield "no file is damaged yet", name, content
 
-        for size in [len(content) * 3 // 10, len(content) * 9 // 10, len(content) - 1][: 2 + bits]:
+        sizes = [len(content) * 3 // 10, len(content) * 9 // 10]
+        if bits:
+            sizes.append(len(content) - 1)
+        for size in sizes:
             yield f"{name} is cut from {len(content)} to {size} bytes", name, content[:size]
 
         for value in values:
@@ -74,10 +77,12 @@ def damage_files(trial: Trial) -> None:
     else:
         values = [rng.randbytes(8).hex().encode()]
         items = [*growth.earlier, *growth.commands(12, values[0].decode())] if growth else []
-        history, keys = [*trial.sample(50), *in_chunks_of(1, items)], keys_in(items[-12:])
+        history = [*trial.sample(50), *in_chunks_of(1, items)]
+        keys = keys_in(items[-12:])
 
     with trial.case(history) as case:
-        driver, states = case.open(intact_directory), {}
+        driver = case.open(intact_directory)
+        states: dict[LogId, dict[str, Any]] = {}
         for chunk in ((), *case.chunks):
             driver.apply_all([chunk] if chunk else [])
             states[driver.last_applied()] = state = driver.state(key_reads(keys))

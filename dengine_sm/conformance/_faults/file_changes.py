@@ -41,9 +41,16 @@ def effect_on(before: Files, after: Files) -> Effect:
     """
 
     def change(path: str) -> str:
-        if not ((old := before.get(path)) and (new := after.get(path))):
-            return "deletes" if old else "creates"
-        return "replaces" if old[0] != new[0] else "shortens" if new[1] < old[1] else "writes"
+        if path not in before:
+            return "creates"
+        if path not in after:
+            return "deletes"
+
+        old_inode, old_size, _ = before[path]
+        new_inode, new_size, _ = after[path]
+        if old_inode != new_inode:
+            return "replaces"
+        return "shortens" if new_size < old_size else "writes"
 
     paths = {path for path, _ in before.items() ^ after.items()}
     return frozenset((change(path), _NUMBER.sub("*", Path(path).name)) for path in paths)

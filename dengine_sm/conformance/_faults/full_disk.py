@@ -120,7 +120,10 @@ def _fail(driver: Driver, chunks: Sequence[EntryBlock]) -> FullDiskOutcome:
     for chunk in chunks:
         for call in ("apply_chunk", "flush"):
             try:
-                driver.apply(chunk) if call == "apply_chunk" else driver.machine.flush()
+                if call == "apply_chunk":
+                    driver.apply(chunk)
+                else:
+                    driver.machine.flush()
             except Exception as exc:
                 return FullDiskOutcome(
                     durable,

@@ -68,10 +68,16 @@ def flush_beside(
     None, while the other call runs. A step is a function call or a return; see `overlap`. Return
     the number of steps of the paused call.
     """
-    rest, is_apply = iter(chunks), paused != "flush"
-    calls = [driver.machine.flush, lambda: driver.apply_all(islice(rest, each))]
+    rest = iter(chunks)
+    flush = driver.machine.flush
+
+    def apply_next() -> None:
+        driver.apply_all(islice(rest, each))
+
     with ThreadPoolExecutor(1) as thread:
-        return overlap(thread, calls[is_apply], step, calls[not is_apply], pauses_here=is_apply)
+        if paused == "flush":
+            return overlap(thread, flush, step, apply_next)
+        return overlap(thread, apply_next, step, flush, pauses_here=True)
 
 
 def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
@@ -80,8 +86,10 @@ def make(owner: Any, directory: Path, name: str, *arguments: Any) -> None:
         arguments = (Path(tempfile.mkdtemp(dir=directory.parent), name),)
     if name == "flush_beside":
         flush_beside(owner, *arguments)
+    elif name in Driver.FLUSHES[1:]:
+        owner.flush(name)
     else:
-        owner.flush(name) if name in Driver.FLUSHES[1:] else getattr(owner, name)(*arguments)
+        getattr(owner, name)(*arguments)
 
 
 def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[ReturnedCall]:
@@ -90,7 +98,8 @@ def work(subject: Subject, directory: Path, calls: Iterable[Call]) -> Iterator[R
     The calls before the first chunk that the machine lacks are skipped. So a new process goes on
     from the state that a killed process has left.
     """
-    _RUNNING.append(driver := subject.open(directory))
+    driver = subject.open(directory)
+    _RUNNING.append(driver)
     first = last = driver.last_applied()
     yield ReturnedCall("start", first)
     for call in dropwhile(

@@ -169,8 +169,10 @@ class NondeterminismDetector:
 
     def _convert(self, function: Any, *args: object) -> object:
         is_watched = sys.getprofile() == self._profile
-        if is_watched and len(args) < _CONVERSIONS[function] + (None in args):
-            self._notice(_FUNCTIONS[function], _blamed(sys._getframe(1), _MAY_TIME))
+        if is_watched:
+            given = len(args) - 1 if None in args else len(args)
+            if given < _CONVERSIONS[function]:
+                self._notice(_FUNCTIONS[function], _blamed(sys._getframe(1), _MAY_TIME))
         return function(*args)
 
     def _profile(self, frame: FrameType, event: str, function: Any) -> None:
@@ -193,7 +195,8 @@ class NondeterminismDetector:
         if frame.f_code in _ENVIRON:
             self._notice("os.environ", _blamed(frame, _MAY_CONFIGURE))
         elif frame.f_code in _SEEDS:
-            self._unseeded.pop(id(generator := frame.f_locals["self"]), None)
+            generator = frame.f_locals["self"]
+            self._unseeded.pop(id(generator), None)
             if frame.f_locals.get("a", ...) is None:
                 self._unseeded[id(generator)] = generator
         elif line := _line_of_local_format(frame.f_code):
@@ -340,20 +343,28 @@ def apply_watched(
     """
 
     def run(path: Path, *, sees_sql: bool) -> NondeterminismDetector:
-        with (detector := NondeterminismDetector(path, sees_sql=sees_sql)):
+        detector = NondeterminismDetector(path, sees_sql=sees_sql)
+        with detector:
             driver = subject.open(path)  # the threads that `start` begins are watched too
-        detector.found, detector.traffic, detector.sql = {}, set(), {}
+        detector.found = {}
+        detector.traffic = set()
+        detector.sql = {}
+
         for chunk in chunks:
             if reads:
                 driver.apply(chunk)
             with detector:
-                driver.state() if reads else driver.apply(chunk)
+                if reads:
+                    driver.state()
+                else:
+                    driver.apply(chunk)
         return detector
 
     # SQLite treats a replaced clock or random function a little differently from its built-in one.
     # So the first run leaves SQLite alone. If that run has used SQLite, a second machine runs with
     # the replaced functions, and any exception that it raises is ignored.
-    if (plain_detector := run(directory, sees_sql=False)).sql:
+    plain_detector = run(directory, sees_sql=False)
+    if plain_detector.sql:
         has_now = any(b"now" in entry.data.lower() for chunk in chunks for entry in chunk)
         with suppress(Exception):
             sql_detector = run(Path(mkdtemp(dir=directory.parent)), sees_sql=True)
@@ -361,9 +372,8 @@ def apply_watched(
                 # A command may pass the text "now" to a date function in an index or a CHECK. The
                 # built-in function refuses that, so if the line raised in the first run, it has not
                 # read the clock.
-                if "SQLite" in what and not (
-                    has_now and "'now'" in what and plain_detector.sql.get(place)
-                ):
+                was_refused = has_now and "'now'" in what and plain_detector.sql.get(place)
+                if "SQLite" in what and not was_refused:
                     plain_detector.found.setdefault(what, place)
 
     yield plain_detector.found, plain_detector.traffic

@@ -17,7 +17,7 @@ such an argument reads the clock.
 _TIME_VALUES |= {"strftime": slice(1, 2), "timediff": slice(2)}
 _KEYWORDS = "current_date", "current_time", "current_timestamp"
 _NAMES = {*_TIME_VALUES, *_KEYWORDS, "random", "randomblob"}
-_REPLACED = WeakValueDictionary[int, Any]()
+_REPLACED: WeakValueDictionary[int, Any] = WeakValueDictionary()
 """Marks the connections whose functions are replaced, by their ids.
 
 Each value is a function that its connection owns, so the entry is freed with the connection.
@@ -36,7 +36,9 @@ def replace_functions(db: sqlite3.Connection, notice: Callable[[str], None]) -> 
             # Ignore `PRAGMA trusted_schema` from now on. If it were turned off, SQLite would refuse
             # to call the Python replacements from a `DEFAULT`, a trigger or a view.
             db.set_authorizer(
-                lambda _, name, *__: sqlite3.SQLITE_IGNORE * (name == "trusted_schema")
+                lambda _, name, *__: (
+                    sqlite3.SQLITE_IGNORE if name == "trusted_schema" else sqlite3.SQLITE_OK
+                )
             )
             _REPLACED[id(db)] = mark = partial(int)
             db.create_function("dengine_sm_mark", 0, mark)

@@ -44,11 +44,12 @@ class BaseTrial:
         self.root = root
         self.seed = seed
         self.rng = random.Random(seed)  # noqa: S311 - no secret
+
         self.findings: dict[str, Finding] = {}
         """The first finding for each `Finding.what`."""
         self.properties: list[tuple[str, object]] = []
         """The (name, value) pairs that pytest adds to the test's report, as `user_properties`."""
-        self.reach = Counter[str]()
+        self.reach: Counter[str] = Counter()
         """The largest sizes and counts that this run has tested, such as the longest log. The
         summary of a passing plugin shows them; `_search/reach.py` lists their names.
         """
@@ -58,6 +59,7 @@ class BaseTrial:
         """A function that prints a name and a description in the output of `dengine-sm
         conformance`, when the kit begins a search for failing histories, such as its first pass.
         """
+
         self._plugin: Sequence[str] = ()
         self._tests: list[pytest.Item] = []
         """The pytest tests that the `reproduce` command selects to repeat this run."""
@@ -104,7 +106,8 @@ class BaseTrial:
             plugin: the arguments of `dengine-sm conformance` that name an installed plugin; empty
                 for the author's own test class.
         """
-        self._plugin, self._tests = plugin, [request.node]
+        self._plugin = plugin
+        self._tests = [request.node]
         self.properties = request.node.user_properties
         self.properties += [("clause", clause), ("reproduce", self._reproduce())]
         if limit_s := request.config.getoption("--dengine-sm-timeout", None):
@@ -140,7 +143,9 @@ class BaseTrial:
             )
             command = ["pytest", *tests, f"--dengine-sm-profile={self.profile}"]
 
-        return shlex.join(command + [f"--hypothesis-seed={self.seed}"] * bool(self.seed))
+        if self.seed:
+            command.append(f"--hypothesis-seed={self.seed}")
+        return shlex.join(command)
 
     def _watch(self, request: Any, clause: str, limit_s: float, ended: threading.Event) -> None:
         """Print that a long check is still running, and end the process if a call hangs.
@@ -165,7 +170,8 @@ class BaseTrial:
 
         call, _, frames = call.partition("\n")
         hang = Finding(call, f"that it returns within {limit_s:g} s", f"it hangs\n{frames}".strip())
-        self.keep([finding := self._with_history(hang)])
+        finding = self._with_history(hang)
+        self.keep([finding])
         tests = {clause_of(test): test for test in item.session.items if test.parent is item.parent}
         broken_clause = finding.clause if finding.clause in tests.keys() - {""} else clause
         self.blame(broken_clause, item if broken_clause == clause else tests[broken_clause])
@@ -215,9 +221,8 @@ class BaseTrial:
         warnings = [value for name, value in self.properties if name == "warning"]
         text = failure_text(clause, findings, self._reproduce(), *warnings)
 
-        if self._tests and (
-            long_findings := [finding for finding in findings if len(finding.history) > MOST_LINES]
-        ):
+        long_findings = [finding for finding in findings if len(finding.history) > MOST_LINES]
+        if self._tests and long_findings:
             descriptor, path = tempfile.mkstemp(".txt", "dengine-sm-history-")
             with open(descriptor, "w", encoding="utf-8", errors="backslashreplace") as file:
                 print(

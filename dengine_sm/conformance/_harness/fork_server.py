@@ -173,9 +173,11 @@ class ForkServer:
         self._control, theirs = socket.socketpair()
 
         code = f"from {__name__} import serve; serve({theirs.fileno()}, {modules})"
+        if os.environ.get("PYTHONHASHSEED") == str(hash_seed):
+            hash_seed += 1
         environment = {
             "PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path),
-            "PYTHONHASHSEED": str(hash_seed + (os.environ.get("PYTHONHASHSEED") == str(hash_seed))),
+            "PYTHONHASHSEED": str(hash_seed),
             "TZ": "Pacific/Kiritimati",
         }
         with theirs, own_start("its fork server"):
@@ -295,7 +297,8 @@ def _work(subject: object, connection: Connection) -> None:
     """
     connection.send(os.getpid())
     function, args = connection.recv()
-    watchdog, sending = Watchdog(), threading.Lock()
+    watchdog = Watchdog()
+    sending = threading.Lock()
 
     def send(kind: str, value: object) -> None:
         with sending:

@@ -71,6 +71,7 @@ def _attempt(live: Live, history: Sequence[Step]) -> list[Finding]:
         expected = "no exception"
         observed, name = described(error)
         if isinstance(error, MismatchError):
-            what, expected, observed = shown(error.args[0]), *shown_apart(*error.args[1:])
+            what = shown(error.args[0])
+            expected, observed = shown_apart(*error.args[1:])
         return [Finding(what, expected, observed, tuple(lines), error=name)]
     return []

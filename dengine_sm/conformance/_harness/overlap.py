@@ -15,11 +15,13 @@ from unittest import mock
 
 from dengine_sm._base.frames import module_of
 
-_WAITS, _WAIT_S = 10, 0.001
-"""How often, and for how long each time, a paused call waits for the other call. The wait is
-limited, because the other call may need a lock that the paused call holds. Several short waits,
-unlike one long wait, do not all run out while the process gets no CPU.
+_WAITS = 10
+"""How often a paused call waits for the other call. The wait is limited, because the other call may
+need a lock that the paused call holds. Several short waits, unlike one long wait, do not all run
+out while the process gets no CPU.
 """
+_WAIT_S = 0.001
+"""The time limit of each of those waits."""
 _UNLOCKS = "release", "__exit__"
 """The names of the native methods that may release a lock. After such a method, the paused call
 waits again, so that the other call can take that lock.
@@ -53,26 +55,35 @@ def overlap(
     Returns:
         The number of steps of `paused`.
     """
-    stops, has_begun, is_idle = SimpleQueue[bool](), threading.Semaphore(0), threading.Event()
+    stops: SimpleQueue[bool] = SimpleQueue()
+    has_begun = threading.Semaphore(0)
+    is_idle = threading.Event()
+
     passes: Counter[object] = Counter()
-    steps, submit = 0, ThreadPoolExecutor.submit
+    steps = 0
+    submit = ThreadPoolExecutor.submit
 
     def count(frame: FrameType, event: str, function: object) -> None:
         nonlocal steps
         caller = frame if event.startswith("c_") else frame.f_back or frame
-        passes[place := (frame.f_code, frame.f_lasti, caller.f_lasti, event)] += 1
+        place = (frame.f_code, frame.f_lasti, caller.f_lasti, event)
+        passes[place] += 1
         is_plumbing = _PLUMBING.match(module_of(frame)) and _PLUMBING.match(module_of(caller))
         if is_plumbing or passes[place].bit_count() > 1:
             return
 
-        if step in (steps := steps + 1, None) and is_idle.is_set():
+        this_step = steps + 1  # a local, because the jobs in other threads change `steps` too
+        steps = this_step
+        if step in (this_step, None) and is_idle.is_set():
             is_idle.clear()
             stops.put(True)
             has_begun.acquire()
         elif event != "c_return" or getattr(function, "__name__", "") not in _UNLOCKS:
             return
 
-        any(is_idle.wait(_WAIT_S) for _ in range(_WAITS))
+        for _ in range(_WAITS):
+            if is_idle.wait(_WAIT_S):
+                break
 
     def watched(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         sys.setprofile(count)
@@ -82,7 +93,9 @@ def overlap(
             sys.setprofile(None)
 
     def submit_watched(pool: ThreadPoolExecutor, /, *job: Any, **kwargs: Any) -> object:
-        return submit(pool, *[watched] * (sys.getprofile() is count), *job, **kwargs)
+        if sys.getprofile() is count:
+            job = (watched, *job)
+        return submit(pool, *job, **kwargs)
 
     def run() -> None:
         try:
@@ -106,6 +119,9 @@ def overlap(
 
     is_idle.set()
     running = thread.submit(interrupt if pauses_here else run)
-    run() if pauses_here else interrupt()
+    if pauses_here:
+        run()
+    else:
+        interrupt()
     running.result()
     return steps
