@@ -117,7 +117,8 @@ class _Heads(dict[int, bytes]):
         return self.setdefault(length, head) if length < 4096 else head
 
 
-_BYTES, _ARRAY = _Heads(2), _Heads(4)
+_BYTES = _Heads(2)
+_ARRAY = _Heads(4)
 
 
 def encode_strings(strings: Sequence[bytes]) -> bytes:
@@ -190,14 +191,19 @@ class Cache:
         self._newer[key] = value
         self._bytes += len(key[1]) + _OBJECT_BYTES
         if self._bytes > _CACHE_BYTES // 2:
-            self._older, self._newer, self._bytes = self._newer, {}, 0
+            self._older = self._newer
+            self._newer = {}
+            self._bytes = 0
 
     def cached(self, decode: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
         """Wrap `decode` so that it returns the cached value of a row that was decoded lately."""
 
         def lookup(row: bytes) -> Any:
-            if (value := self.get(key := (decode, row), self)) is self:
-                self.put(key, value := decode(row))
+            key = (decode, row)
+            value = self.get(key, self)
+            if value is self:
+                value = decode(row)
+                self.put(key, value)
             return value
 
         return lookup
@@ -301,7 +307,8 @@ class Column:
         `old` has the rows that are replaced. Older code thus keeps what newer code has stored.
         """
         assert self.marked is not None
-        new, before = [*map(self.data_in, rows)], [*map(self.data_in, old)]
+        new = [*map(self.data_in, rows)]
+        before = [*map(self.data_in, old)]
         items = kept_items(self.marked, new, before, is_ordered=True)
         return [self._head + encode(data) for data in items]
 

@@ -96,7 +96,8 @@ class Rows:
 
     def __repr__(self) -> str:
         rows = [*map(repr, islice(self._from(0), _SHOWN + 1))]
-        rows[_SHOWN:] = ["..."] * (len(rows) > _SHOWN)
+        if len(rows) > _SHOWN:
+            rows[_SHOWN:] = ["..."]
         return f"{type(self).__name__}([{', '.join(rows)}])"
 
 
@@ -129,7 +130,9 @@ class _View(Rows, Generic[T]):
     _first_use: ClassVar[_Use] = _NOT_YET
 
     def __init__(self, selection: Any, reader: Reader) -> None:
-        self._selection, self._reader, self._use = selection, reader, self._first_use
+        self._selection = selection
+        self._reader = reader
+        self._use = self._first_use
         self._is_of_call: bool = reader._table._rows.has_savepoint
         self._loop: Any = None
         """The generator of the latest loop over this view."""

@@ -56,7 +56,8 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
     below, above = _undecided(low, high, is_compound, with_own=not include_none)
     # Without a bound to compare with, `include_none` applies to the first field.
     if not (below or above):
-        below = above = (TUPLE * is_compound + _NONE,)
+        none_prefix = TUPLE + _NONE if is_compound else _NONE
+        below = above = (none_prefix,)
 
     cuts = {b"", END, low, high}.union(*map(span_of, below + above))
     spans: list[tuple[bytes, bytes]] = []
@@ -64,7 +65,10 @@ def spans_of(low: bytes, high: bytes, is_compound: bool, include_none: bool) -> 
         passes_low = include_none if start.startswith(below) else low <= start
         passes_high = include_none if start.startswith(above) else start < high
         if passes_low and passes_high:
-            spans.append((spans.pop()[0] if spans and spans[-1][1] == start else start, stop))
+            if spans and spans[-1][1] == start:
+                spans[-1] = (spans[-1][0], stop)
+            else:
+                spans.append((start, stop))
     return spans
 
 

@@ -57,10 +57,8 @@ class UndoLog(dict[int, tuple[Any, tuple[Any, ...]]]):
             before = self[key][1]
             if key in dicts:
                 half = len(before) // 2
-                before, now = (
-                    before[half:],
-                    tuple(value.get(name, _UNSET) for name in before[:half]),
-                )
+                now = tuple(value.get(name, _UNSET) for name in before[:half])
+                before = before[half:]
             elif key not in records:
                 continue
 
