@@ -106,7 +106,8 @@ class InferredDeploy:
         if self._yields_to_peers():
             return False
 
-        self.is_commanded |= (may_lose := self._deploys_on("loss_possible"))
+        may_lose = self._deploys_on("loss_possible")
+        self.is_commanded |= may_lose
         if not may_lose and (new_schedules := self._schedules.keys() - stored.keys()):
             warn_once(logger.name, _NEW_SCHEDULES, ", ".join(sorted(new_schedules)))
         if due is None or may_lose or not due.ends_way_back:

@@ -50,15 +50,15 @@ def warnings(machine: MachineClass, rows: Rows) -> list[str]:
 
 
 def _by_signature_id(machine: MachineClass, timers: Timers) -> dict[bytes, _Renaming]:
-    return {
-        identity: renaming
-        for identity, signature in timers.signatures.items()
-        if (renaming := _renaming_of(machine, signature))
-    }
+    renamings: dict[bytes, _Renaming] = {}
+    for identity, signature in timers.signatures.items():
+        if renaming := _renaming_of(machine, signature):
+            renamings[identity] = renaming
+    return renamings
 
 
 def _of_failed(machine: MachineClass, timers: Timers) -> Counter[_Renaming]:
-    counts = Counter[_Renaming]()
+    counts: Counter[_Renaming] = Counter()
     for signature, count in timers.crashed.counted_signatures():
         if renaming := _renaming_of(machine, signature):
             counts[renaming] += count

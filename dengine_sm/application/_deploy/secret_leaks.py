@@ -94,7 +94,7 @@ class SecretLeaks:
         lengths = {*map(len, texts)}
 
         has_marked = False
-        leaks = set[str]()
+        leaks: set[str] = set()
         for leaf in chain(
             self._timer_arguments(), *(self._leaves(self._after[name]) for name in written)
         ):
