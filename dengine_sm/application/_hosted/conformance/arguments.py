@@ -140,7 +140,8 @@ class Replacer:
     """
 
     def __init__(self, call: Operation[Any, Any, Any], given: Strategies) -> None:
-        self._names, self._given = call.names, [*map(plain_class, given)]
+        self._names = call.names
+        self._given = [*map(plain_class, given)]
         self._hints = {
             name: hint
             for name, hint in _hints(call).items()
@@ -243,7 +244,8 @@ class Replacer:
         For a record, the result is its class and its `Structure`. For a container, it is its class
         and the annotations of its items.
         """
-        if not isinstance(cls := get_origin(hint) or hint, type) or cls is UnionType:
+        cls = get_origin(hint) or hint
+        if not isinstance(cls, type) or cls is UnionType:
             return None
         if structure_for(cls):
             return dict if dict in cls.__mro__ else cls, type_of(hint, self._names)
@@ -389,7 +391,8 @@ class _Maker:
         key = (id(get_origin(hint) or hint), repr(hint)), level
         if key not in self._made:
             type_ = type_of(hint, self._names)
-            level += any(type_ in part.reachable() for part in type_.parts)
+            if any(type_ in part.reachable() for part in type_.parts):
+                level += 1
             if is_alias(hint) and type_.is_recursive and not isinstance(type_, Structure):
                 # The `Type` of a union is built anew wherever the union is used. So a recursive
                 # alias may not be among its own parts, and the search above then misses the cycle.

@@ -78,7 +78,8 @@ def record(machine: type[Machine], data_dir: Path, file: Path) -> Recorded:
         if not batches:
             raise
         # The class has changed since those calls were logged, so only the effects are recorded.
-        replayed, log = _record_calls(machine, None, []), log[len(old_entries) :]
+        replayed = _record_calls(machine, None, [])
+        log = log[len(old_entries) :]
 
     with storage_errors(file, "write the history"):
         file.write_bytes(encode([*replayed, first_rows, batches]))
@@ -107,11 +108,12 @@ def changes(machine: type[Machine], file: Path) -> Iterator[Change]:
             if expected not in (None, observed):
                 yield entry, expected, observed
 
-    if wrong := [
+    wrong = [
         name
         for name in observed_checksums
         if checksums.get(name) not in (None, observed_checksums[name])
-    ]:
+    ]
+    if wrong:
         yield None, "as recorded", f"another {', '.join(wrong)}"
 
     if of_effects:
@@ -179,9 +181,8 @@ def _record_calls(machine: type[Machine], start: Any, log: Sequence[Entry]) -> l
         return [None, [], {}]
 
     blocks = [EntryBlock.of([*part]) for _, part in groupby(log, lambda entry: entry.term)]
-    (results, checksums), (second_results, second_checksums) = (
-        _replay(machine, start, blocks) for _ in range(2)
-    )
+    results, checksums = _replay(machine, start, blocks)
+    second_results, second_checksums = _replay(machine, start, blocks)
 
     rows = []
     for block, first, second in zip(blocks, results, second_results, strict=True):

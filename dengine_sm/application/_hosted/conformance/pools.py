@@ -111,14 +111,15 @@ class Yields:
     """
 
     def __init__(self) -> None:
-        self._tried = Counter[_Use]()
-        self._accepted = Counter[_Use]()
+        self._tried: Counter[_Use] = Counter()
+        self._accepted: Counter[_Use] = Counter()
 
     def note(self, uses: Iterable[_Use], *, is_accepted: bool) -> None:
         """Count one call, and whether it was accepted, for the source of each of its values."""
         for use in uses:
             self._tried[use] += 1
-            self._accepted[use] += is_accepted
+            if is_accepted:
+                self._accepted[use] += 1
 
     def odds(self, use: _Use) -> float:
         """Return a source's weight, which rises with its share of accepted calls and is never 0."""
@@ -178,10 +179,12 @@ class Pools:
 
             pool = self._pools[name, type(drawn)]
             of_call = _values_for(name, type(drawn), earlier, is_stuck)
+            odds_of_call = self._odds_of_calls[name]  # a name's first lookup draws a random value
+            odds_of_new = 1 if len(pool) != pool.maxlen or is_stuck else _ODDS_OF_NEW_IN_FULL_POOL
             odds = {
-                "call": bool(of_call) * self._odds_of_calls[name],
-                "pool": bool(pool) * 1.0,
-                "new": 1 if len(pool) != pool.maxlen or is_stuck else _ODDS_OF_NEW_IN_FULL_POOL,
+                "call": odds_of_call if of_call else 0.0,
+                "pool": 1.0 if pool else 0.0,
+                "new": odds_of_new,
             }
             odds["call"] *= 1 if self.chosen else self._focus
             weights = [
@@ -244,8 +247,10 @@ class Pools:
 
     def _resembling(self, text: str, other: str, is_stuck: bool) -> str | None:
         rng = self._rng
+        kinds = [*self._likenesses]
         # A command that refuses plain names may want an address or a path.
-        kinds = self._likenesses + ["joined"] * (is_stuck and bool(self._separators))
+        if is_stuck and self._separators:
+            kinds.append("joined")
         if not kinds:
             return None
 

@@ -58,10 +58,10 @@ class Values:
     def __init__(self) -> None:
         self.state: tuple[str, ...] = ()
         """The `repr` of each stored row after the latest step, by which changes are detected."""
-        self.has_changed, self.latest = False, list[Known]()
-        """`has_changed` tells whether the latest step has changed the state. `latest` has the
-        values in the rows that the step has changed, and in its result.
-        """
+        self.has_changed = False
+        """Whether the latest step has changed the state."""
+        self.latest: list[Known] = []
+        """The values in the rows that the latest step has changed, and in its result."""
         self._by_origin: dict[Origin, Known] = {}
         self._texts: set[tuple[str, str]] = set()
         self._by_step: list[list[Known]] = []
@@ -74,18 +74,20 @@ class Values:
 
     def add(self, number: int, machine: Any, result: Any) -> None:
         """Keep the values in the result of step `number`, and in the rows that it has changed."""
-        rows, before = [*_rows_in(machine)], self.state
+        rows = [*_rows_in(machine)]
+        before = self.state
         self.state = (*map(_text, rows),)
         changed = [row for row, text in zip(rows, self.state, strict=True) if text not in before]
         new_values = [known for row in (*changed, ("_id", result)) for known in _values_in(*row)]
         self.has_changed = self.state != before
         self.latest = new_values
 
-        counts = Counter[tuple[str, type]]()
+        counts: Counter[tuple[str, type]] = Counter()
         for known in new_values:
             if known[:2] not in self._texts:
                 self._texts.add(known[:2])
-                counts[kind := (known.name, type(known.value))] += 1
+                kind = (known.name, type(known.value))
+                counts[kind] += 1
                 self._by_origin[number, *kind, counts[kind]] = known
 
         if new_values and (changed or counts):
@@ -103,17 +105,22 @@ class Values:
 
         def choose(name: str, classes: Collection[Any], drawn: Any) -> Any:
             nonlocal following
-            pools = [recent] * (rng.random() < 0.7) + [[*self._by_origin.values()]]
-            for pool in pools if rng.random() < share else ():
-                if places := [
+            pools = [recent] if rng.random() < 0.7 else []
+            pools.append([*self._by_origin.values()])
+            if rng.random() >= share:
+                return drawn
+
+            for pool in pools:
+                places = [
                     place
                     for place, known in enumerate(pool)
                     if type(known.value) in classes and suits(name, known, is_refused)
-                ]:
+                ]
+                if places:
                     # The value after the previously chosen one is favoured, because the parts of a
                     # tuple key tend to be passed as consecutive arguments.
                     odds = [
-                        _affinity(name, pool[place].name) + 8 * (place == following)
+                        _affinity(name, pool[place].name) + (8 if place == following else 0)
                         for place in places
                     ]
                     following = rng.choices(places, odds)[0] + 1
@@ -153,11 +160,12 @@ class Values:
         """
         text = _text(value)
         known = earlier._by_origin
-        if origins := [
+        origins = [
             candidate
             for candidate in known
             if known[candidate].text == text and candidate in self._by_origin
-        ]:
+        ]
+        if origins:
             origin = max(origins, key=lambda candidate: _affinity(name, known[candidate].name))
             if known[origin][:2] not in self._texts:
                 return self._by_origin[origin].value
@@ -225,8 +233,10 @@ def _values_in(name: str, value: Any) -> Iterator[Known]:
     cls = type(value)
     parts = [] if cls in _WITHOUT_FIELDS else [*fields_of(value).items()]
     is_whole = cls in (*_IDS, *_MEASURES, bool) or isinstance(value, Enum) or is_record(cls)
-    if is_whole and 0 < len(text := _text(value)) <= _MOST_CHARS:
-        yield Known(name, text, value)
+    if is_whole:
+        text = _text(value)
+        if 0 < len(text) <= _MOST_CHARS:
+            yield Known(name, text, value)
 
     if cls is dict:
         parts = [pair for key in value for pair in ((f"{name}_id", key), (name, value[key]))]

@@ -182,9 +182,9 @@ class SmallWorld:
             name: _LEAST_WEIGHT + rng.random() ** power for name in ("", *rules.samples)
         }
         self._odds_of_a_run = rng.choice(_CHANCES_OF_A_RUN)
-        self._accepted = Counter[str]()
-        self._refused = Counter[str]()
-        self._refused_lately = Counter[str]()
+        self._accepted: Counter[str] = Counter()
+        self._refused: Counter[str] = Counter()
+        self._refused_lately: Counter[str] = Counter()
 
         self.states = [State()]
         self._by_rows: dict[Hashable, State] = {(0, frozenset()): self.states[0]}
@@ -273,7 +273,7 @@ class SmallWorld:
             for name, weight in self._weights.items()
         }
         has_time = self._rules.reads_time or self._due_in_ms(state) is not None
-        odds[""] = _WEIGHT_OF_WAITS * self._weights[""] * has_time
+        odds[""] = _WEIGHT_OF_WAITS * self._weights[""] if has_time else 0.0
         return self._rng.choices([*odds], [*odds.values()])[0]
 
     def _call(self, name: str, state: State, is_stuck: bool) -> Move:
@@ -334,10 +334,11 @@ class SmallWorld:
             if after := self._after(state, Move(name, arguments)):
                 state = after
                 self._pools.keep(state.result, replaces=False)
-            elif (refusals := refusals + 1) < _MOST_SERIES:
-                chooser = self._pools.series()
             else:
-                break
+                refusals += 1
+                if refusals >= _MOST_SERIES:
+                    break
+                chooser = self._pools.series()
         return state
 
     def _new_wait_ms(self) -> int:
@@ -442,7 +443,9 @@ class SmallWorld:
         scope = self._scope(before)
         scope.seed = (self._salt, len(self.states))
         after.result = operation.invoke(scope, arguments)
-        after.chosen = [*self._pools.chosen, *[("", after.result)] * (after.result is not None)]
+        after.chosen = [*self._pools.chosen]
+        if after.result is not None:
+            after.chosen.append(("", after.result))
         return scope.rows.changes
 
     def _run_timers(self, before: State, after: State) -> Changes:
