@@ -24,7 +24,8 @@ class MachineCall(Call):
     is_typed = True
 
     def __init__(self, fields: list[Any], suffix: bytes, key: str, is_task: bool) -> None:
-        self._fields, self._suffix = [*fields, key] if key else fields, suffix
+        self._fields = [*fields, key] if key else fields
+        self._suffix = suffix
         self.has_key = bool(key)
         self.is_task = is_task
         self.version: int = fields[0]

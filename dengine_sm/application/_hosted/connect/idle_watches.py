@@ -55,7 +55,8 @@ class IdleWatches:
                 thread = threading.Thread(target=run, name="dengine_sm watches", daemon=True)
                 start_in_empty_context(thread)
                 self._has_thread = True
-            self._waiting[changed := Future[None]()] = read, commit
+            changed: Future[None] = Future()
+            self._waiting[changed] = read, commit
         commit.add_done_callback(self._wake)
         return changed
 
@@ -104,6 +105,7 @@ class IdleWatches:
         # After an error, all these watches are woken, and each gets the error from its own query.
         with suppress(Exception):
             if not (local.is_closed or all(future.cancelled() for future in due)):
-                (commit := local.next_commit()).add_done_callback(self._wake)
+                commit = local.next_commit()
+                commit.add_done_callback(self._wake)
                 return {future: (due[future], commit) for future in local.run(unchanged, -math.inf)}
         return {}

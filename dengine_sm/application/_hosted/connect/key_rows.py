@@ -39,7 +39,8 @@ class KeyRows:
 
         `keys` has the row key of each value, and must be sorted.
         """
-        position = bisect_left(keys, header := layout.IDEMPOTENCY_KEYS)
+        header = layout.IDEMPOTENCY_KEYS
+        position = bisect_left(keys, header)
         if keys[position : position + 1] == [header]:
             self.has(header, values[position])
         if not (prefix := self._prefix):

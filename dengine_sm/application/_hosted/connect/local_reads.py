@@ -80,10 +80,12 @@ from dengine_sm.node._state.data_directory import stored_by
 T = TypeVar("T")
 
 READ_CACHE_BYTES = 64 << 20
-_WARNED_SHARE, _CLEARED_SHARE = 0.75, 0.7
-"""How full the read cache is when its warning begins, and when that warning ends.
+_WARNED_SHARE = 0.75
+"""How full the read cache is when its warning begins."""
+_CLEARED_SHARE = 0.7
+"""How full the read cache is when its warning ends.
 
-The two differ, so that a state whose size wavers does not warn again and again.
+The two shares differ, so that a state whose size wavers does not warn again and again.
 """
 _REMEDY = (
     "To keep queries local, move the state to disk: install dengine-sm-sqlite, and pass "
@@ -210,15 +212,14 @@ class LocalReader:
         attempts = _ATTEMPTS
         thread = threading.get_ident()
         since_s = began_s - self._max_staleness_s if since_s is None else since_s
-        now_ms = at.time_ms or 0 if (at := self._directory.at) else self._directory.clock.wall_ms()
+        at = self._directory.at
+        now_ms = (at.time_ms or 0) if at else self._directory.clock.wall_ms()
         PRESENT.set((now_ms, 0))
         try:
             self.running[thread] = None
             while True:
-                source, own_machine = (
-                    self._source,
-                    worker and worker.node and machine_of(worker.node),
-                )
+                source = self._source
+                own_machine = worker and worker.node and machine_of(worker.node)
                 try:
                     if worker and worker.own.failure:
                         raise NotLocalError
@@ -266,12 +267,14 @@ class LocalReader:
         """
         # The time is taken here, so that the queries that wait for a thread share a barrier.
         run = partial(self._run, since_s, time.monotonic())
-        self.running[token := object()] = None
+        token = object()
+        self.running[token] = None
         try:
             async with asyncio.timeout(timeout_s if self._worker else None):
                 return await self._threads.run(partial(copy_context().run, contained, run, query))
         except TimeoutError:
-            add_cause(error := too_late(timeout_s, False), self._directory)
+            error = too_late(timeout_s, False)
+            add_cause(error, self._directory)
             raise error from None
         finally:
             del self.running[token]
@@ -369,7 +372,8 @@ class LocalReader:
             self._has_shared = True
             if shared := open_shared_rows(path, config):
                 state = TailedState(machine, path, shared.view, shared.is_current, self._tail)
-                self.shared, watch = shared, partial(self._release_when_replaced, shared)
+                watch = partial(self._release_when_replaced, shared)
+                self.shared = shared
                 threading.Thread(target=watch, name="dengine_sm reader", daemon=True).start()
                 return lambda: state
 
@@ -457,7 +461,9 @@ class LocalReader:
     def release(self) -> None:
         """Let go of the state; the next query opens it again."""
         with self._lock:
-            shared, self.shared, self._source, self.state = self.shared, None, None, None
+            shared, self.shared = self.shared, None
+            self._source = None
+            self.state = None
             if shared is not None:
                 shared.close()
 

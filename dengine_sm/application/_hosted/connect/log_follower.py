@@ -71,11 +71,13 @@ class LogFollower:
         self._application: Application | None = None
         self._place = self._watched = Place()
         """The last record that was applied, and the last one that the watches were woken for."""
-        self._identity, self._furthest = "", Place()
-        """The identity of the log that queries have seen, and the furthest record that they saw.
+        self._identity = ""
+        """The identity of the log that queries have seen."""
+        self._furthest = Place()
+        """The furthest record that queries have seen.
 
-        Comparing them with the servers reveals a log that was replaced or restored. A node keeps
-        the same facts in its directory.
+        Comparing this record and `_identity` with the servers reveals a log that was replaced or
+        restored. A node keeps the same facts in its directory.
         """
         self._thread = LoopThread("the connection was closed")
         self._thread.start()
@@ -130,7 +132,8 @@ class LogFollower:
                 began_s = math.inf  # loading does not count toward the timeout
                 await self._next_progress(following)
 
-            now_s, retry = time.monotonic(), RetryPolicy(self._left_s(began_s))
+            now_s = time.monotonic()
+            retry = RetryPolicy(self._left_s(began_s))
             tail = await retry.call("find the end of the log", partial(store.tail, self._place))
             while self._place.position < tail:
                 try:
@@ -260,7 +263,8 @@ class LogFollower:
         with scratch_directory(fallback=caches) as scratch:
             snapshots = SnapshotStore(scratch / "fetched")
             snapshots.open()
-            await manifest.fetch(published[0], directory := snapshots.new_directory("fetched"))
+            directory = snapshots.new_directory("fetched")
+            await manifest.fetch(published[0], directory)
             snapshot = await in_thread(snapshots.publish, directory, published[0].metadata)
             return await in_thread(replayed, self._machine, path, snapshot), published[0].position
 
@@ -270,8 +274,12 @@ class LogFollower:
         This ends only with an exception.
         """
         decoder = RecordDecoder(start, start.index + 1, term, "", LogClock(SystemClock()), {})
-        self._store, self._application, self._place = store, to, Place(start.sequence)
+        first_place = Place(start.sequence)
+        self._store = store
+        self._application = to
+        self._place = first_place
         self._notify()
+
         while True:
             self._furthest = max(self._furthest, self._place)
             if records := await _read(store, self._place):

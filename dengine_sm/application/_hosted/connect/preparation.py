@@ -204,7 +204,8 @@ class Preparation:
             finally:
                 self._is_scanning = False
 
-        following, is_own = _Following(reader), reader is not self._local
+        following = _Following(reader)
+        is_own = reader is not self._local
         try:
             for _ in rounds():
                 reader.run(check, since_s=time.monotonic())

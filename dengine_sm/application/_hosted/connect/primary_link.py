@@ -57,7 +57,8 @@ class PrimaryLink:
     def __init__(self, worker: WorkerState, timeout_s: float) -> None:
         self._worker = worker
         self._timeout_s = timeout_s
-        self._client, self._watching = self._new_client(), self._new_client()
+        self._client = self._new_client()
+        self._watching = self._new_client()
         self._barriers: dict[_Barrier, None] = {}
         """The read barriers under way, the oldest first."""
         self._choosing = threading.RLock()
@@ -118,8 +119,10 @@ class PrimaryLink:
             self._barrier_s = -math.inf
 
         while self._barrier_s <= since_s:
-            with (own_barrier := _Barrier()).lock:
-                if (chosen := self._choose(own_barrier, since_s, began_s)) is own_barrier:
+            own_barrier = _Barrier()
+            with own_barrier.lock:
+                chosen = self._choose(own_barrier, since_s, began_s)
+                if chosen is own_barrier:
                     self._make_barrier(own_barrier, began_s)
                     return
             if chosen is not None and chosen.wait(began_s + self._timeout_s):

@@ -51,7 +51,8 @@ class MachinePrimaryPart:
         """
         if directory.has_own_log:
             return Sockets({directory.command_socket: CallServer})
-        feed = partial(FeedServer, recent=(recent := RecentEntries()))
+        recent = RecentEntries()
+        feed = partial(FeedServer, recent=recent)
         return Sockets(
             {directory.command_socket: CallServer, directory.feed_socket: feed}, recent.keep
         )

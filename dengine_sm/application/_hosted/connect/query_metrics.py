@@ -26,7 +26,8 @@ class LocalQueries:
 
     async def run(self) -> None:
         """Send the counts to the node about a second after a query, until the task is cancelled."""
-        loop, has_counts = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        has_counts = asyncio.Event()
 
         def wake() -> None:
             with suppress(RuntimeError):  # a query has outlasted the connection

@@ -115,7 +115,8 @@ def replayed(
     format: str = "",
 ) -> Application:
     """Return a new application in memory that has loaded `snapshot` and applied `blocks`."""
-    application = Application(machine, path, engine := _LimitedEngine(path, max_bytes))
+    engine = _LimitedEngine(path, max_bytes)
+    application = Application(machine, path, engine)
     require_readable(application, path, snapshot.metadata.format if snapshot else format)
     if snapshot is not None:
         _require_room(snapshot, max_bytes)
@@ -172,17 +173,20 @@ class ReadCache:
         with holding(self._lock):
             while True:
                 try:
-                    application, tail = loaded = self._loaded or self._wait_for_load()
+                    loaded = self._loaded or self._wait_for_load()
+                    application, tail = loaded
                     if tail is not None and tail.has_news():
                         self._loaded = None  # an interrupt may leave the state half updated
                         for block in tail.read():
                             _finish(application.apply_chunk(block))
+
                     self._loaded = loaded
                     self.size_bytes = cast("MemoryEngine", application.state.store).size_bytes
                     return application.state
                 except _RACES as exc:
                     raise_interruption(exc)
-                    if not (attempts := attempts - 1):
+                    attempts -= 1
+                    if not attempts:
                         if isinstance(exc, PurgedError):
                             raise StorageError(f"{self._path}: {exc}", path=self._path) from None
                         raise
@@ -251,8 +255,9 @@ class FedReadCache(ReadCache):
         """Return the state; load it again if it is ahead of the node's state, or has diverged."""
         with holding(self._lock):
             state = super().current()
+            progress = state.progress
+            index, base = self._link.position
             # After a shared log was restored, the same index may stand for another entry.
-            progress, (index, base) = state.progress, self._link.position
             if progress.index > index or (progress.index == index and progress.base != base):
                 self._loaded = None
                 return super().current()

@@ -123,7 +123,11 @@ class _Views:
         return view
 
     def limit_growth(self) -> None:
-        views = [view for reference in [*self.open] if (view := reference())]
+        views: list[_RevocableView] = []
+        for reference in [*self.open]:
+            if view := reference():
+                views.append(view)
+
         size_bytes = directory_bytes(self._shared.directory) if views else 0
         for view in views:
             if view.first_bytes is None:
