@@ -17,8 +17,10 @@ A kind that is not listed uses the entry for `str`. The adapter gets a value as 
 writes it, and returns a value of the column's type. It warns if that changes the value.
 """
 
-_MOST_DIGITS, _MOST_DECIMALS = 131_072, 16_383
-"""The limits of `numeric`, before and after the point."""
+_MOST_DIGITS = 131_072
+"""The limit of `numeric` before the point."""
+_MOST_DECIMALS = 16_383
+"""The limit of `numeric` after the point."""
 _JSON_TOKEN = re.compile(r'"(?:[^"\\]++|\\.)*+"|-?\d+')
 
 
@@ -48,7 +50,8 @@ def _text(value: Any, warn: Warn) -> str:
 def _number(value: Any, warn: Warn) -> Any:
     if type(value) is not str:
         return value
-    if (number := Decimal(value)).is_nan():
+    number = Decimal(value)
+    if number.is_nan():
         return "NaN"  # PostgreSQL has no signalling or negative NaN.
     decimals = -int(number.as_tuple().exponent) if number.is_finite() else 0
     if number.adjusted() >= _MOST_DIGITS or decimals > _MOST_DECIMALS:
@@ -71,7 +74,8 @@ def _interval(value: Any, warn: Warn) -> timedelta:
 
 def _json(text: str, warn: Warn) -> str:
     def adapted(found: re.Match[str]) -> str:
-        if (token := found[0]).startswith('"'):
+        token = found[0]
+        if token.startswith('"'):
             # Escapes are undone, because a database in SQL_ASCII refuses them.
             return json.dumps(_text(json.loads(token), warn), ensure_ascii=False)
         if len(token) <= _MOST_DIGITS:

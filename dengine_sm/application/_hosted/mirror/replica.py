@@ -45,15 +45,15 @@ def _install(source: Source, start: LogId, rows: PastRows) -> None:
     path = Path(SNAPSHOT_FILE)
     with storage_errors(path, "read the snapshot"), ExitStack() as stack:
         if isinstance(source, OnServers):
-            source.download(start, archive := stack.enter_context(tempfile.TemporaryFile()))
+            archive = stack.enter_context(tempfile.TemporaryFile())
+            source.download(start, archive)
             blocks = read_archived_rows(archive)
         elif snapshot := source.snapshot(start):
             blocks = read_rows(snapshot.directory)
         for keys, values in blocks:
             rows.write(dict(zip(keys, values, strict=True)))
-            progress.info(
-                "reading the snapshot: %d stored rows so far", row_count := row_count + len(keys)
-            )
+            row_count += len(keys)
+            progress.info("reading the snapshot: %d stored rows so far", row_count)
 
 
 def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]:
@@ -62,7 +62,7 @@ def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]
     Each batch comes with a Unix time at which the log had no later entry. If more entries are
     waiting to be read, that time is 0.
     """
-    entries = list[Entry]()
+    entries: list[Entry] = []
     size_bytes = 0
     asked_s = time.time()
     progress = ProgressLog(logger)
@@ -75,7 +75,8 @@ def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]
             progress = ProgressLog(logger)
         else:
             entries += block
-            if (size_bytes := size_bytes + sum(map(len, block.payloads))) >= _BATCH_BYTES:
+            size_bytes += sum(map(len, block.payloads))
+            if size_bytes >= _BATCH_BYTES:
                 progress.info("reading the log: at position %d", block.last_id.index)
                 yield entries, 0
                 entries = []

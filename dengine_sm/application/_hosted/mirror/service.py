@@ -131,7 +131,8 @@ def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
             details.must_copy = "--replace was given"
             details.must_erase = True
         with copy.commit(machine=machine, position=0, effect="", status="copying"):
-            details.source, details.marks = identity, []
+            details.source = identity
+            details.marks = []
         copy.load()
     elif (copy.machine, details.source) != (machine, identity):
         text = f"is a mirror of {copy.machine} in {details.source}, not of {machine} in {identity}"

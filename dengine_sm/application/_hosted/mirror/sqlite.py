@@ -50,7 +50,9 @@ _MISSING = re.compile("no such |unknown function|has no column")
 class Sqlite:
     """A `Database` in WAL mode, in which readers never wait for the mirror."""
 
-    types, most_columns, altering_blocks_readers = SQLITE, MOST_COLUMNS - 1, False
+    types = SQLITE
+    most_columns = MOST_COLUMNS - 1
+    altering_blocks_readers = False
     widens_ints = False
     is_pooled = False
 
@@ -178,7 +180,8 @@ class Sqlite:
         self._require_same_files()
         # While a long read is open, each attempt to empty the WAL waits in vain. So an attempt is
         # made only when the size of a large WAL has passed another power of two.
-        before, self._wal_bytes = self._wal_bytes, self._wal.stat().st_size
+        before = self._wal_bytes
+        self._wal_bytes = self._wal.stat().st_size
         if self._wal_bytes.bit_length() > max(before, _WAL_BYTES).bit_length():
             self._empty_wal()
         self.run("BEGIN IMMEDIATE")

@@ -52,7 +52,8 @@ class MirroredField:
         if self._mapping.is_too_wide:
             warn(table, "the record has too many fields; 'value' has them as JSON")
 
-        shapes, types = self._mapping.shapes, database.types
+        shapes = self._mapping.shapes
+        types = database.types
         names = database.names(["_id", *(name for name, _ in shapes)], of_tables=False)
         self.columns = {"_id": types["bytes"][0]}
         """The type of each column, by its name."""
@@ -97,7 +98,8 @@ class MirroredField:
     def own_keys(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the row keys among `keys` that belong to the items of this field."""
         if self.field.kind is None:
-            return [own_key] if (own_key := field_key(self.field.name)) in keys else []
+            own_key = field_key(self.field.name)
+            return [own_key] if own_key in keys else []
         return [key for key in keys if key.startswith(self._prefix)] if self._prefix else []
 
     def has_moved(self) -> bool:
@@ -108,7 +110,11 @@ class MirroredField:
 
     def ids(self, keys: Iterable[bytes]) -> list[bytes]:
         """Return the `_id` of each item that is stored under one of these keys."""
-        return [self._id(self._item(key, row)) for key in keys if (row := self._rows.get(key))]
+        ids: list[bytes] = []
+        for key in keys:
+            if row := self._rows.get(key):
+                ids.append(self._id(self._item(key, row)))
+        return ids
 
     def all_rows(self) -> Iterator[Row]:
         """Yield the rows of the whole table."""
