@@ -117,7 +117,8 @@ class Excerpt:
                     prefix for prefixes in self._prefixes.values() for prefix in prefixes
                 )
 
-        covered, kept = (b"\0", _FIELDS, *self._all_prefixes), {}
+        covered = (b"\0", _FIELDS, *self._all_prefixes)
+        kept: dict[bytes, bytes | None] = {}
         for key, row in changes.items():
             if key.startswith(covered) or key in _OWN or key in self._rows:
                 kept[key] = row

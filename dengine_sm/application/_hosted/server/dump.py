@@ -26,7 +26,8 @@ _POLL_S = 0.05
 
 async def dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
     """Stream the fields whose names begin with `prefix` as JSON lines; a piece may end mid-line."""
-    directory, has_ended = node.config.node.data_dir, threading.Event()
+    directory = node.config.node.data_dir
+    has_ended = threading.Event()
     with storage_errors(directory, "write a dump"):
         spool = TemporaryFile(dir=directory)  # noqa: SIM115 - closed below
 

@@ -32,21 +32,24 @@ def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:
 
 def metrics(node: Node) -> Iterator[Metric]:
     """Yield how many calls have ended, and how long they took."""
-    if not isinstance(application := machine_of(node), Application):
+    application = machine_of(node)
+    if not isinstance(application, Application):
         return
 
     series = application.state.metrics.series()
     # Every counter is exported from the start, as 0. Otherwise Prometheus's `increase` would miss a
     # first failure.
-    totals = {
-        (kind, name): dict.fromkeys(["failed", "rejected"] if kind == "timer" else OUTCOMES, 0)
-        for name, operation in application.state.newest.operations.items()
-        for kind in (["query"] if operation.is_read_only else ["command", "timer"])
-    }
+    totals: dict[tuple[str, str], dict[str, int]] = {}
+    for name, operation in application.state.newest.operations.items():
+        if operation.is_read_only:
+            totals["query", name] = dict.fromkeys(OUTCOMES, 0)
+        else:
+            totals["command", name] = dict.fromkeys(OUTCOMES, 0)
+            totals["timer", name] = {"failed": 0, "rejected": 0}
+
     for counted in series:
-        totals.setdefault(counted[:2], dict.fromkeys(OUTCOMES, 0))[counted.outcome] = sum(
-            counted.counts
-        )
+        counts = totals.setdefault((counted.kind, counted.name), dict.fromkeys(OUTCOMES, 0))
+        counts[counted.outcome] = sum(counted.counts)
 
     text = "Commands, queries, timers and attempts at tasks that have ended."
     calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])

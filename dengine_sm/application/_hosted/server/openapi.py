@@ -115,12 +115,13 @@ def _common(call: Operation[Any, Any, Any], schemas: Json) -> Json:
     texts = {"summary": " ".join(summary.split()), "description": rest}
     result = _object({"result": json_schema(call.result_type, schemas, is_result=True)}, ["result"])
     statuses = sorted(_FAILURES if call.is_read_only else _FAILURES | _COMMAND_FAILURES)
+    failures = {status: {"$ref": f"#/components/responses/{status}"} for status in statuses}
     return {
         "tags": ["queries" if call.is_read_only else "commands"],
         **{name: text for name, text in texts.items() if text},
         "responses": {
             "200": {"description": "The result.", "content": _content(result)},
-            **{status: {"$ref": f"#/components/responses/{status}"} for status in statuses},
+            **failures,
         },
     }
 

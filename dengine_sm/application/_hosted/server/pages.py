@@ -67,7 +67,7 @@ async def _answer(node: Node, request: PageRequest, limits: Limits) -> Answer:
     kind = request.kind
     name = request.name
     if kind in CALLS:
-        if kind == CALLS[False] and name not in machine.operations:
+        if kind == "commands" and name not in machine.operations:
             # The command may belong to a newer class whose deploy is pending.
             machine = await read_machine(node, lambda application: application.state.newest)
         call = _operation(machine, kind, name)
@@ -134,7 +134,8 @@ def _operation(machine: type[Machine], kind: str, name: str) -> Operation[Any, A
     if call is None:
         text = f"no command or query {name!r:.80}: expected {', '.join(machine.operations)}"
         raise HttpError(404, "NotFound", text)
-    if kind != (expected := CALLS[call.is_read_only]):
+    expected = "queries" if call.is_read_only else "commands"
+    if kind != expected:
         raise HttpError(404, "NotFound", f"{name!r} is at {PREFIX}{expected}/{name}")
     return call
 
