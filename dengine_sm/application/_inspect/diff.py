@@ -80,7 +80,8 @@ def _of_mapping(
         )
 
     for name in names:
-        (key, before), (new_key, after) = _item(old, old_prefix, name), _item(new, new_prefix, name)
+        key, before = _item(old, old_prefix, name)
+        new_key, after = _item(new, new_prefix, name)
         yield Difference(
             new_key or key, before, after, (old_prefix + name, new_prefix + name), is_cleared
         )
@@ -102,14 +103,13 @@ def _index(at: int) -> bytes:
 
 
 def _of_replaced_list(old: Side, new: Side, prefixes: tuple[bytes, bytes]) -> Iterator[Difference]:
-    for index, places in enumerate(zip_longest(_span(old), _span(new))):
-        old_key, new_key = (
-            b"" if place is None else prefix + _place(place)
-            for prefix, place in zip(prefixes, places, strict=True)
-        )
+    old_prefix, new_prefix = prefixes
+    for index, (old_place, new_place) in enumerate(zip_longest(_span(old), _span(new))):
+        old_key = b"" if old_place is None else old_prefix + _place(old_place)
+        new_key = b"" if new_place is None else new_prefix + _place(new_place)
         before = old.rows.get(old_key) if old_key else None
         after = new.rows.get(new_key) if new_key else None
-        yield Difference(_index(index), before, after, (old_key, new_key), bool(prefixes[0]))
+        yield Difference(_index(index), before, after, (old_key, new_key), bool(old_prefix))
 
 
 def _of_splices(
@@ -121,32 +121,34 @@ def _of_splices(
         for key in changes
         if key.startswith(prefix)
     )
-    spans = _span(old), _span(new)
-    old_items, new_items = (
-        {place: side.rows.get(prefix + _place(place)) for place in places if place in span}
-        for side, span in zip((old, new), spans, strict=True)
-    )
+    old_span = _span(old)
+    new_span = _span(new)
+    old_items = {
+        place: old.rows.get(prefix + _place(place)) for place in places if place in old_span
+    }
+    new_items = {
+        place: new.rows.get(prefix + _place(place)) for place in places if place in new_span
+    }
 
     for place in [place for place in old_items if old_items[place] == new_items.get(place)]:
         del old_items[place], new_items[place]
 
-    if (
-        spans[0] != spans[1]
-        and (moves := _moves(old_items, new_items))
-        and len(moves) < max(len(old_items), len(new_items))
-    ):
-        for source, target in moves:
-            del old_items[source], new_items[target]
+    if old_span != new_span:
+        moves = _moves(old_items, new_items)
+        if len(moves) < max(len(old_items), len(new_items)):
+            for source, target in moves:
+                del old_items[source], new_items[target]
 
     for place in sorted({*old_items, *new_items}):
-        index = _index(place - spans[place in new_items].start)
+        span = new_span if place in new_items else old_span
+        index = _index(place - span.start)
         yield Difference(
             index, old_items.get(place), new_items.get(place), (prefix + _place(place),)
         )
 
 
 def _moves(was: dict[int, bytes | None], now: dict[int, bytes | None]) -> list[tuple[int, int]]:
-    places = defaultdict[bytes | None, deque[int]](deque)
+    places: defaultdict[bytes | None, deque[int]] = defaultdict(deque)
     for place, row in was.items():
         places[row].append(place)
     return [(places[row].popleft(), place) for place, row in now.items() if places[row]]

@@ -62,7 +62,8 @@ class RecentCalls:
 
     def _latest(self) -> list[_Recent]:
         """Return the last `RECENT_CALLS` calls, newest first, but none from before a purge."""
-        (earlier, unread), latest = self._kept, list[_Recent]()
+        earlier, unread = self._kept
+        latest: list[_Recent] = []
         for index, notes in unread[::-1]:
             # Malformed metadata is skipped. This runs while entries are applied, and applying must
             # not depend on the metadata.
@@ -88,17 +89,20 @@ class RecentCalls:
 
     def shown(self) -> list[Json]:
         """Describe the calls, the newest first. Any thread may call this method."""
-        return [
-            {
-                "index": index,
-                "time": (EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec="seconds"),
-                "name": _cut(call.name),
-                "arguments": self._arguments(call),
-                "key": call.key,
-            }
-            for index, time_ms, fields in self._latest()
-            if (call := calls.call_in(fields))
-        ]
+        descriptions: list[Json] = []
+        for index, time_ms, fields in self._latest():
+            if call := calls.call_in(fields):
+                time = EPOCH + timedelta(milliseconds=time_ms)
+                descriptions.append(
+                    {
+                        "index": index,
+                        "time": time.isoformat(timespec="seconds"),
+                        "name": _cut(call.name),
+                        "arguments": self._arguments(call),
+                        "key": call.key,
+                    }
+                )
+        return descriptions
 
     def _arguments(self, call: calls.Call) -> dict[str, str]:
         try:
