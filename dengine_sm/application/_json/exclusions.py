@@ -36,11 +36,12 @@ def without_excluded(type_: Type, value: Any) -> Any:
         return tuple.__new__(type_.cls, map(without_excluded, type_.fields.values(), value))
 
     items = records.values_of(value) if isinstance(type_, Record) else value
-    return {
-        name: without_excluded(type_.fields[name], item)
-        for name, item in items.items()
-        if not ((is_excluded := type_.exclusions.get(name)) and is_excluded(item))
-    }
+    kept: dict[str, Any] = {}
+    for name, item in items.items():
+        is_excluded = type_.exclusions.get(name)
+        if not (is_excluded and is_excluded(item)):
+            kept[name] = without_excluded(type_.fields[name], item)
+    return kept
 
 
 def with_numbers(type_: Type, value: Any) -> Any:
@@ -53,7 +54,8 @@ def with_numbers(type_: Type, value: Any) -> Any:
 
     def converted(part: Type, data: Any) -> Any:
         if type(data) is bool and part.kind in ("int", "float"):
-            replaced.append(data := int(data))
+            data = int(data)
+            replaced.append(data)
         return _mapped(part, data, converted)
 
     data = converted(type_, codec.encode(value))

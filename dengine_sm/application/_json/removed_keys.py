@@ -53,12 +53,14 @@ def _parts(type_: Type, given: Any, read: Any) -> Iterable[tuple[Type, object, o
     if isinstance(type_, Structure):
         if type(given) is list:  # A named tuple may be an array.
             given = dict(zip(type_.fields, given, strict=False))
-        return [
-            (part, inner, read.get(name) if type(read) is dict else getattr(read, name, None))
-            for name, part in type_.fields.items()
-            if migrated_records(part)
-            for inner in _given_for(type_, name, given)
-        ]
+
+        parts: list[tuple[Type, object, object]] = []
+        for name, part in type_.fields.items():
+            if migrated_records(part):
+                for inner in _given_for(type_, name, given):
+                    value = read.get(name) if type(read) is dict else getattr(read, name, None)
+                    parts.append((part, inner, value))
+        return parts
 
     if not isinstance(type_, Collection) or not isinstance(read, Iterable):
         return []
@@ -75,7 +77,8 @@ def _given_for(record: Structure, name: str, given: object) -> list[object]:
     }
     if (rules := rules_of(record.cls)) and name in rules.fields:
         paths.update(map(tuple, rules.fields[name].paths))
-    return [found for path in paths if (found := _at(given, path)) is not None]
+    found = [_at(given, path) for path in paths]
+    return [value for value in found if value is not None]
 
 
 def _at(given: Any, path: Iterable[str | int]) -> object:

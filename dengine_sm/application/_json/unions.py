@@ -23,7 +23,8 @@ from dengine_sm.application._types.structures import Model, NamedItems, Record, 
 Seen: TypeAlias = dict[tuple[Type, int], bool]
 
 _NUMBERS = frozenset([int, float, Decimal])
-_ARRAYS, _SETS = (list, tuple, set, frozenset), (set, frozenset)
+_ARRAYS = (list, tuple, set, frozenset)
+_SETS = (set, frozenset)
 _ANY_FORM = _NUMBERS | {NoneType, bool, str, list, dict}
 _FORMS: dict[str, frozenset[type]] = {
     **{cls.__name__: frozenset([cls]) for cls in (NoneType, bool, int)},
@@ -52,13 +53,12 @@ def has_rivals(type_: Type) -> bool:
     tells them apart, even if that field has a default.
     """
     unions = [part for part in type_.reachable() if isinstance(part, OneOf)]
-    groups = (
-        group
-        for union in unions
-        for member in union.parts
-        for group in _rivals_by_tag(union, member)
-    )
-    return any(tag is None for tag, _ in groups)
+    for union in unions:
+        for member in union.parts:
+            for tag, _ in _rivals_by_tag(union, member):
+                if tag is None:
+                    return True
+    return False
 
 
 @lru_cache(4096)
@@ -223,7 +223,8 @@ def is_same(first: Any, later: Any) -> bool:
         return bool(isinstance(later, str) and first == later)
 
     if cls is other is dict:
-        first, later = [*first.items()], [*later.items()]
+        first = [*first.items()]
+        later = [*later.items()]
     elif other in _ARRAYS and isinstance(first, _ARRAYS):
         if other in _SETS or cls in _SETS:
             first = _as_set(first)
