@@ -43,9 +43,8 @@ def _observed(compute: Callable[[], Any], arguments: Sequence[Any]) -> tuple[Any
     for machine in arguments:
         if hasattr(type(machine), "__body__") and _SCOPE in (attributes := vars(machine)):
             names = [_SCOPE, *(attributes.keys() & machine.fields.keys())]
-            hidden_attributes.append(
-                (attributes, originals := {name: attributes.pop(name) for name in names})
-            )
+            originals = {name: attributes.pop(name) for name in names}
+            hidden_attributes.append((attributes, originals))
             attributes[_SCOPE] = _Observer(originals[_SCOPE], uses)
 
     try:

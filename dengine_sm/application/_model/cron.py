@@ -42,7 +42,8 @@ def next_runs(expression: str, zone_name: str) -> str:
 
 def next_run(expression: str, zone_name: str, time_ms: int) -> int:
     """Return when a cron expression first matches after `time_ms`; raise ValueError if never."""
-    now = datetime.fromtimestamp(time_ms // 1000, zone := _zone(zone_name))
+    zone = _zone(zone_name)
+    now = datetime.fromtimestamp(time_ms // 1000, zone)
     # If the clocks are about to go back, times before the present one come again.
     repeated = timedelta(seconds=now.replace(fold=1).timestamp() - now.timestamp())
     starts = {now.replace(tzinfo=None), now.replace(tzinfo=None) - repeated}
@@ -82,7 +83,8 @@ def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> 
             # it runs the first time.
             first_ms, second_ms = readings_ms(local, zone)
             while is_fixed and first_ms > second_ms:
-                first_ms, second_ms = readings_ms(local := local + timedelta(minutes=1), zone)
+                local += timedelta(minutes=1)
+                first_ms, second_ms = readings_ms(local, zone)
             if time_ms < first_ms <= second_ms:
                 return first_ms
             if first_ms <= time_ms < second_ms and not is_fixed:

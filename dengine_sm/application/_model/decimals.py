@@ -43,7 +43,8 @@ def own_context() -> decimal.Context | None:
 
 def suffix() -> bytes:
     """Return the present `decimal` context, encoded to follow a call; b"" for the default one."""
-    return b"" if (context := own_context()) is None else encode(_described(context))
+    context = own_context()
+    return b"" if context is None else encode(_described(context))
 
 
 def context_in(suffix: bytes) -> decimal.Context | None:
@@ -52,8 +53,12 @@ def context_in(suffix: bytes) -> decimal.Context | None:
     A malformed context raises TypeError.
     """
     try:
-        if not suffix or type(described := decode_any(suffix)) is not list:
+        if not suffix:
             return None
+        described = decode_any(suffix)
+        if type(described) is not list:
+            return None
+
         precision, rounding, least, greatest, capitals, clamp, traps = described
         signals = [_SIGNALS[name] for name in traps]
         precision = min(precision, _MOST_DIGITS)

@@ -122,7 +122,8 @@ def body_of(cls: type, reserved: frozenset[str], names: Mapping[str, Any]) -> Bo
                 # The member is copied before it gets its name, because it may be an alias of an
                 # inherited command or query, which has to keep its own name.
                 operations[name] = new = copy(member)
-                new.name, new.function = name, observing(new.function)
+                new.function = observing(new.function)
+                new.name = name
                 new.read_types(names)
 
     _refuse(cls, problems)
@@ -183,12 +184,13 @@ def _require_disjoint(cls: type, first: Body, second: Body, bodies: Sequence[Bod
     inherited = {name for body in bodies if body.cls in common for name in body.members}
     for name in sorted({*first.members, *first.fields} & {*second.members, *second.fields}):
         is_field = name in first.fields or name in second.fields
-        if is_field or not (
+        is_allowed = not is_field and (
             name.startswith("__")
             or name in inherited
             or first.members[name] is second.members[name]
             or getattr(first.members[name], "__isabstractmethod__", False)
-        ):
+        )
+        if not is_allowed:
             raise TypeError(
                 f"{cls.__name__}: {second.cls.__name__} and {first.cls.__name__} both define "
                 f"{name!r}: rename one, or move it to a part that both inherit from"
@@ -201,10 +203,8 @@ def _own_field(cls: type, name: str, annotation: Any, names: Mapping[str, Any]) 
     # of the bases.
     body = {"__annotations__": {name: annotation}, "__module__": cls.__module__}
     holder = type(cls.__name__, (), body)
-    hint, annotated = (
-        get_type_hints(holder, None, dict(names), with_extras)[name]
-        for with_extras in (False, True)
-    )
+    hint = get_type_hints(holder, None, dict(names))[name]
+    annotated = get_type_hints(holder, None, dict(names), include_extras=True)[name]
     if (get_origin(hint) or hint) is ClassVar:
         return None
     field = _field(unaliased(hint, names), vars(cls).get(name, _NO_DEFAULT), names)
@@ -262,7 +262,8 @@ def _after(old: Field | None, field: Field, name: str) -> Field:
 
 
 def _field(hint: Any, default: Any, names: Mapping[str, Any]) -> Field:
-    container = origin if (origin := concrete_origin(hint)) in (dict, set, list, Table) else None
+    origin = concrete_origin(hint)
+    container = origin if origin in (dict, set, list, Table) else None
     if container and type(default) is (dict if container is Table else container) and not default:
         default = _NO_DEFAULT  # each container begins empty
     if hint is Table or (isinstance(default, Declared) and container is not Table):
@@ -314,7 +315,8 @@ def converters_of(
                 if name in converters:
                     raise TypeError("would be converted twice: expected a version for each step")
 
-                old, new = before[name], body.fields[name]
+                old = before[name]
+                new = body.fields[name]
                 if old.container is not new.container or _key_classes(old) != _key_classes(new):
                     raise TypeError(
                         "only its values are converted: expected the container and the keys of "
@@ -387,7 +389,8 @@ def _override(old: Operation[Any, Any, Any], new: Operation[Any, Any, Any]) -> N
     command may add the parameter `due`.
     """
     if not new._failed_tasks:
-        new._failed_tasks, new._unkept_tasks = old._failed_tasks, old._unkept_tasks
+        new._failed_tasks = old._failed_tasks
+        new._unkept_tasks = old._unkept_tasks
     if schedule := vars(old).get("schedule"):
         vars(new).setdefault("schedule", schedule)
     if old.arguments or not new._takes_due:

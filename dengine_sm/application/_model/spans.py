@@ -45,7 +45,9 @@ _NO_SPAN = nullcontext()
 
 def suffix() -> bytes:
     """Return the present trace context, encoded to follow a call; b"" if there is none."""
-    return encode(carrier) if API in sys.modules and (carrier := tracing.current()) else b""
+    if API in sys.modules and (carrier := tracing.current()):
+        return encode(carrier)
+    return b""
 
 
 def parent_in(suffix: bytes) -> Carrier:

@@ -32,10 +32,13 @@ DEFERRED = 1
 """The verdict on an attempt that does not count as a failure. Such an attempt has raised
 `RetryAfter`, for example, or was stopped by an unfinished deploy or a blocked event loop.
 """
-FAILED, PARKED = 1 << 60, 1 << 61
-"""Two times that never come. Stored as the time of a task's next attempt, `FAILED` marks it as
-failed for good, and `PARKED` as quarantined. A digest of the task's code is added to `PARKED`, so
-that a later edit of that code is noticed.
+FAILED = 1 << 60
+"""A time that never comes. As the time of a task's next attempt, it marks the task as failed for
+good.
+"""
+PARKED = 1 << 61
+"""Another time that never comes, which marks a task as quarantined. A digest of the task's code is
+added to it, so that a later edit of that code is noticed.
 """
 
 
