@@ -198,6 +198,38 @@ def test_lookups_by_enum_value_and_by_the_start_of_a_key():
         shop.pairs["a" * 3000, 0] = 0
 
 
+def test_a_row_with_too_long_an_indexed_value_is_refused():
+    shop = Shop()
+
+    with pytest.raises(ValueError, match=r"the value for the index 'buyer\.email' takes"):
+        shop.orders[1] = Order(0, buyer=Buyer("a" * 3000))
+
+    assert not shop.orders
+
+
+def test_an_assignment_under_an_equal_key_keeps_the_first_key_as_a_dict_does():
+    class Prices(Machine):
+        counts: Table[Decimal, int]
+
+    counts = Prices().counts
+    counts[Decimal("1.50")] = 1
+    counts[Decimal("1.5")] = 2
+
+    assert [(str(price), count) for price, count in counts.items()] == [("1.50", 2)]
+
+
+def test_replacing_a_row_records_the_trees_that_it_begins_for_unbuilt_indexes():
+    orders = Shop().orders
+    orders[1] = Order(0)
+    names = {*orders._trees()[0]}
+    orders._reindex(kept=set())
+    assert {*orders._trees()[0]} == {""}
+
+    orders[1] = Order(1)
+
+    assert {*orders._trees()[0]} == names
+
+
 class Seats(Machine):
     tickets: Table[int, JSON] = table(unique=[("show", "seat")])
 
