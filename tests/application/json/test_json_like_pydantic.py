@@ -269,6 +269,66 @@ def test_the_settings_of_a_model_choose_forms():
         assert from_json(type_of(Coded, {}), form) == Coded(**PARCEL)
 
 
+def test_the_bytes_setting_of_a_model_holds_for_its_extra_fields():
+    class Coded(BaseModel, extra="allow", val_json_bytes="base64"):
+        __pydantic_extra__: dict[str, bytes]
+        size: Size
+
+    observed = from_json(type_of(Coded, {}), {"size": "SMALL", "label": "_w=="})
+
+    assert observed.model_extra == {"label": b"\xff"}
+
+
+def test_the_bytes_setting_of_a_model_does_not_hold_for_the_values_after_it():
+    class Coded(BaseModel, val_json_bytes="base64"):
+        label: bytes
+
+    observed = from_json(type_of(tuple[Coded, bytes], {}), [{"label": "_w=="}, "_w=="])
+
+    assert observed == (Coded(label=b"\xff"), b"_w==")
+
+
+@pytest.mark.parametrize("keys", [("first_name", "firstName"), ("firstName", "first_name")])
+def test_a_field_is_refused_under_both_its_name_and_its_alias(keys):
+    class Person(BaseModel, extra="forbid"):
+        first_name: str = Field(alias="firstName")
+
+    with pytest.raises(TypeError, match=r"Person\.first_name is given twice"):
+        from_json(type_of(Person, {}), dict.fromkeys(keys, "Ann"))
+
+
+def result_schema(cls):
+    components = {}
+    json_schema(type_of(cls, {}), components, is_result=True)
+    return components[cls.__name__]
+
+
+def test_the_schema_of_a_result_requires_its_computed_fields():
+    assert result_schema(Insured)["required"] == ["size", "wait", "label", "cents"]
+
+
+@pytest.mark.skipif(not hasattr(Field(), "exclude_if"), reason="this pydantic has no exclude_if")
+def test_the_schema_of_a_result_does_not_require_a_field_that_a_dataclass_may_omit():
+    @dataclasses.dataclass
+    class Line:
+        count: int
+        note: Annotated[str, Field(exclude_if=lambda note: not note)]
+
+    schema = result_schema(Line)
+
+    assert [*schema["properties"]] == ["count", "note"]
+    assert schema["required"] == ["count"]
+
+
+def test_the_schema_of_a_result_describes_its_extra_fields_as_results():
+    class Shelf(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, Insured]
+
+    form = written(Shelf, Shelf(top=Insured(**PARCEL)))
+
+    assert form == {"top": RELEASED | {"inner": None, "cents": 100}}
+
+
 def test_keys_and_items_that_differ_only_in_secret_all_arrive():
     class Key(BaseModel, frozen=True):
         secret: int = Field(exclude=True)
