@@ -155,6 +155,25 @@ async def test_tells_which_call_of_a_commit_failed_or_wrote(shop, tmp_path, monk
     ]
 
 
+async def test_omits_the_changes_of_other_commands_and_counts_no_upkeep_as_a_call(
+    shop, tmp_path, monkeypatch
+):
+    for limit in ("_BATCH_S", "_LONGEST_BATCH_S"):  # a slow host would split the commit
+        monkeypatch.setattr(executor, limit, math.inf)
+    async with node_of(shop.Shop, tmp_path) as node:
+        await node.execute(shop.Shop.place, 7, shop.Order("new"))
+        mark = shop.Shop.mark.to_bytes((7, "paid"), {})
+        place = shop.Shop.place.to_bytes((8, shop.Order("new")), {})
+        await node.propose_many([mark, b"", place])
+
+    everything = commits(tmp_path, "--all")[-1]
+    [commit] = commits(tmp_path, "--field", "orders", "--command", "mark")
+
+    assert [call["kind"] for call in everything["calls"]] == ["call", "upkeep", "call"]
+    assert [change["key"] for change in commit["changes"]] == [7]
+    assert (commit["other_changes"], commit["other_calls"]) == (0, 1)
+
+
 def test_names_a_timer_and_not_the_call_that_it_preceded(shop, tmp_path):
     with connect(shop.Shop, tmp_path) as service:
         service.execute(shop.Shop.place, 7, shop.Order("new"))
