@@ -8,6 +8,8 @@ from copy import deepcopy
 from itertools import chain, count
 from typing import Any, TypeAlias, get_args
 
+import attrs
+
 from dengine_sm.application._json.keys import keys_of
 from dengine_sm.application._json.reading import (
     NOT_FINITE,
@@ -172,29 +174,18 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
     if rules and rules.is_serialized:
         return _Serialized(rules, components).part()
 
-    keys = keys_of(type_)
-    properties = {}
-    required = []
     serialized = _Serialized(rules, components) if rules and rules.needs_pydantic else None
-    for name, field in type_.fields.items():
-        rule = rules.fields.get(name) if rules else None
-        omits = type_.exclusions.get(name) if is_result else None
-        if omits is records.always or (rule and rule.is_excluded):
-            continue
+    fields = _fields_in_json(type_, rules, is_result)
+    required = [field.key for field in fields if field.is_required]
 
-        key = rule.key if rule else keys[name]
-        if type_.is_required(name) and not (omits or (rule and rule.exclude_if)):
-            required.append(key)
-
-        if serialized and rule and rule.is_serialized:
-            properties[key] = serialized.part("properties", key)
-            continue
-
-        properties[key] = schema = json_schema(field, components, is_result=is_result)
-        if isinstance(type_, Record) and name not in type_.arguments:
-            schema["readOnly"] = True
-        if isinstance(type_, Model):
-            _constrain(schema, type_.cls.__pydantic_fields__[name])
+    properties = {}
+    for field in fields:
+        if serialized and field.is_serialized:
+            schema = serialized.part("properties", field.key)
+        else:
+            schema = json_schema(type_.fields[field.name], components, is_result=is_result)
+            _annotate(schema, type_, field.name)
+        properties[field.key] = schema
 
     if isinstance(type_, Model) and type_.is_root:
         return properties["root"]
@@ -206,9 +197,8 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
         others = json_schema(extra.parts[1], components, is_result=is_result)
 
     if serialized:
-        computed = serialized.rules.computed
-        properties |= {key: serialized.part("properties", key) for key in computed}
-        required += [key for key in computed if key in serialized.root.get("required", ())]
+        properties |= serialized.computed_properties()
+        required += serialized.required_computed_keys()
 
     return {
         "type": "object",
@@ -217,6 +207,50 @@ def _structure(type_: Structure, components: dict[str, Any], is_result: bool) ->
         "required": required,
         "additionalProperties": others,
     }
+
+
+@attrs.frozen(kw_only=True)
+class _JsonField:
+    """A field of a record, as it appears in JSON."""
+
+    name: str
+    key: str
+    is_required: bool
+    is_serialized: bool
+    """Whether only pydantic can write the field's JSON."""
+
+
+def _fields_in_json(type_: Structure, rules: Rules | None, is_result: bool) -> list[_JsonField]:
+    """Return the declared fields of a record, except those that a result always omits.
+
+    `rules` is given only for a result of a pydantic class.
+    """
+    keys = keys_of(type_)
+    fields = []
+    for name in type_.fields:
+        rule = rules.fields.get(name) if rules else None
+        omits = type_.exclusions.get(name) if is_result else None
+        if omits is records.always or (rule and rule.is_excluded):
+            continue
+
+        may_be_omitted = omits or (rule and rule.exclude_if)
+        field = _JsonField(
+            name=name,
+            key=rule.key if rule else keys[name],
+            is_required=type_.is_required(name) and not may_be_omitted,
+            is_serialized=rule is not None and rule.is_serialized,
+        )
+        fields.append(field)
+
+    return fields
+
+
+def _annotate(schema: Schema, type_: Structure, name: str) -> None:
+    """Add to the schema of the field `name` what its class declares besides the field's type."""
+    if isinstance(type_, Record) and name not in type_.arguments:
+        schema["readOnly"] = True
+    if isinstance(type_, Model):
+        _constrain(schema, type_.cls.__pydantic_fields__[name])
 
 
 class _Serialized:
@@ -242,6 +276,14 @@ class _Serialized:
             schema = schema.get(key, {})
         linked: Schema = self._linked(schema) if type(schema) is dict else {}
         return linked
+
+    def computed_properties(self) -> dict[str, Schema]:
+        """Return the schema of each computed field, by the field's key."""
+        return {key: self.part("properties", key) for key in self.rules.computed}
+
+    def required_computed_keys(self) -> list[str]:
+        """Return the keys of the computed fields that pydantic's schema requires."""
+        return [key for key in self.rules.computed if key in self.root.get("required", ())]
 
     def _linked(self, part: Any) -> Any:
         if type(part) is list:
