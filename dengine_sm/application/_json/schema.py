@@ -80,7 +80,8 @@ def json_schema(
         name for name, schema in components.items() if getattr(schema, "source", None) == source
     )
     if (name := next(known, None)) is None:
-        name = _free_name(_title(hint), components, "Result" * is_result)
+        suffix = "Result" if is_result else ""
+        name = _free_name(_title(hint), components, suffix)
         components[name] = component = _Component()
         component.source = source
         component.update(_unnamed(type_, components, is_result))
@@ -265,7 +266,7 @@ class _Serialized:
         self._components = components
         self.root = rules.serialized_schema(ref_template="{model}")
         self._definitions = self.root.pop("$defs", {})
-        self._names = dict[str, str]()
+        self._names: dict[str, str] = {}
         if [*self.root] == ["$ref"]:  # the class contains itself
             self.root = self._definitions[self.root["$ref"]]
 
@@ -307,7 +308,8 @@ class _Serialized:
             return defined
         if defined not in self._names:
             name = _free_name(f"{self.rules.cls.__name__}_{defined}", self._components)
-            self._names[defined], self._components[name] = name, {}
+            self._names[defined] = name
+            self._components[name] = {}
             self._components[name] = self._linked(self._definitions[defined]) | {"title": name}
         return _PREFIX + self._names[defined]
 
@@ -321,7 +323,8 @@ def _constrain(schema: Schema, info: Any) -> None:
         limits = {"min_length": f"min{suffix}", "max_length": f"max{suffix}"} if suffix else _BOUNDS
         for constraint in info.metadata if part.get("type") != "null" else ():
             for name, keyword in limits.items():
-                if type(limit := getattr(constraint, name, None)) in (int, float):
+                limit = getattr(constraint, name, None)
+                if type(limit) in (int, float):
                     part[keyword] = limit
             if suffix == "Length" and type(getattr(constraint, "pattern", None)) is str:
                 part["pattern"] = constraint.pattern
