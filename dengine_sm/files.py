@@ -267,7 +267,8 @@ class DirectoryLock:
                 self._lock(stack, self._path.parent, os.O_RDONLY, is_reader)
             flags = os.O_RDONLY if is_reader else os.O_RDWR | os.O_CREAT
             fd = self._lock(stack, self._path, flags, is_reader)
-            self._held, self._locked = stack.pop_all(), self._path.parent.stat()
+            self._locked = self._path.parent.stat()
+            self._held = stack.pop_all()
 
         if not is_reader:
             # The process id is written only so that other processes can name it in their errors.
