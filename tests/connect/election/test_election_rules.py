@@ -55,6 +55,7 @@ def waiting(one):
 OLD, NEW, V2 = code("old", 1), code("new", 2), code("v2", 0, version=2)
 RESTARTED = code("old", 3)
 DEPLOYED = attrs.evolve(reading(NEW), is_deployed=True)
+SERVED = attrs.evolve(OLD, is_served=True)
 EQUAL = RetentionCompared(is_settled=True, is_longer=True)
 LONGER = RetentionCompared(is_settled=False, is_longer=True)
 SHORTER = RetentionCompared(is_settled=False, is_longer=False)
@@ -71,11 +72,18 @@ TABLE = {
     "but not if it cannot run the node":
         (C(RESTARTED, may_run_node=False), UNREAD, PrimaryMet(OLD, True), A.FOLLOW,
          {"primary": OLD}),
+    "and not if the primary worker has deployed that code through serve()":
+        (C(RESTARTED), UNREAD, PrimaryMet(SERVED, True), A.FOLLOW, {"primary": SERVED}),
     "and not after its deploy, or three processes could displace each other for ever":
         (C(RESTARTED.served()), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
     "a rollback follows once a worker with its code has given way":
         (C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=3), A.FOLLOW,
          {"code": outdated(RESTARTED), "primary": NEW, "is_superseded": True}),
+    "such a rollback needs no deploy, so it follows even a script that only reads":
+        (C(RESTARTED), UNREAD, PrimaryMet(reading(NEW), True, gave_way_ns=3), A.FOLLOW,
+         {"code": outdated(RESTARTED), "primary": reading(NEW)}),
+    "there is no rollback if the primary worker has the same code":
+        (C(RESTARTED), UNREAD, PrimaryMet(OLD, True, gave_way_ns=3), A.CHALLENGE, {}),
     "edited code challenges":
         (C(NEW), UNREAD, PrimaryMet(OLD), A.CHALLENGE, {}),
     "a later version challenges although it was loaded earlier":
@@ -145,6 +153,8 @@ TABLE = {
         (C(OLD, is_superseded=True), UNREAD, H.NODE_FREE, A.DEFER, {}),
     "a failed process defers":
         (C(NEW, failure=ERROR), UNREAD, H.NODE_FREE, A.DEFER, {}),
+    "a process that gives way defers beside other code":
+        (C(outdated(OLD)), MIXED, H.NODE_FREE, A.DEFER, {}),
     "a process that gives way comes last":
         (C(waiting(NEW), is_superseded=True), MIXED, H.NODE_FREE, A.DEFER_LONGER, {}),
     "a process that gives way competes when it is alone":
@@ -158,6 +168,9 @@ TABLE = {
     "serving clears a failure":
         (C(OLD, failure=ERROR, is_superseded=True), UNREAD, H.NODE_SERVING, A.NOTHING,
          {"failure": None, "is_superseded": False}),
+    "serving forgets a higher rank and a warning":
+        (C(OLD, is_outranked=True, warned_of=NEW), UNREAD, H.NODE_SERVING, A.NOTHING,
+         {"is_outranked": False, "warned_of": None}),
 
     "outdated code leaves the node to other code":
         (C(OLD, is_starting=True), MIXED, H.STARTED_OUTDATED, A.STEP_DOWN,
@@ -261,3 +274,13 @@ def test_two_processes_never_challenge_each_other():
 
 def test_a_rollback_challenges_a_primary_worker_that_has_begun_since_its_code_gave_way():
     assert decide(C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=1))[1] is A.CHALLENGE
+
+
+def test_a_call_of_serve_makes_edited_code_later_than_that_of_the_primary_worker():
+    own, action = decide(C(OLD), UNREAD, PrimaryMet(NEW, must_deploy=True))
+    assert action is A.CHALLENGE
+    assert not own.is_superseded
+
+
+def test_a_call_of_serve_leaves_the_node_to_a_higher_version():
+    assert decide(C(OLD), UNREAD, PrimaryMet(V2, must_deploy=True))[1] is A.FOLLOW
