@@ -45,6 +45,10 @@ SCRIPT = {"hosts": [True], "has_joined": True}
 TABLE = {
     "nothing was written": (serving(), None),
     "a change of version has no snapshot": (serving(is_required=True), Reason.REQUIRED),
+    "a change of version comes first": (
+        serving(is_required=True, is_store_full=True),
+        Reason.REQUIRED,
+    ),
     "the store is full": (serving(is_store_full=True), Reason.SPACE),
     "the log takes over a third": (serving(max_bytes=90, log_bytes=31), Reason.SPACE),
     "answers take over a third": (serving(store_share=0.34), Reason.SPACE),
@@ -72,7 +76,9 @@ TABLE = {
     "a stop without an overdue snapshot": (Stopping(False, False), None),
     "a stop with unsaved commands": (leaving(), Reason.STOP),
     "a stop after a snapshot": (leaving(saved_index=20), None),
+    "a host has another format, but all is saved": (leaving(saved_index=20, hosts=[False]), None),
     "a worker with the same code waits": (leaving(workers=[True]), None),
+    "a worker waits after a replay": (leaving(workers=[True], replayed_index=11), None),
     "a worker with other code waits too": (leaving(workers=[True, False]), Reason.STOP),
     "a host has another format": (leaving(workers=[True], hosts=[False]), Reason.STOP),
     "a service leaves equal hosts": (leaving(hosts=[True]), Reason.STOP),
