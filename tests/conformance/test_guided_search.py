@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 from conformance import protocols
@@ -17,7 +18,7 @@ from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.conformance._search.first_pass import FirstPass
 from dengine_sm.conformance._search.guided import GuidedSearch
-from dengine_sm.conformance._search.runs import Run, Step
+from dengine_sm.conformance._search.runs import Done, Run, Step
 from dengine_sm.conformance._subject.trial import Trial
 
 SHRUNK = ["FailsAtTheThirdStep"]
@@ -116,6 +117,51 @@ def test_repeated_waits_lead_to_no_date_that_a_correct_machine_cannot_handle(tri
         (run := Run(trial)).follow(iter([step] * 50))
 
     assert (len(run.accepted), shown_time(run.time_ms)[:4]) == (50, "2073")
+
+
+@pytest.fixture
+def search():
+    """A search without a machine, which a test tells about its runs."""
+    trial = SimpleNamespace(
+        seed=0,
+        profile="standard",
+        given_examples=[b"book ann"],
+        workload=SimpleNamespace(queries=[]),
+        probes=SimpleNamespace(take=dict, code=SimpleNamespace(constants=list)),
+    )
+    return GuidedSearch(trial)
+
+
+def command_at(probe, *, wait_ms=0, is_accepted=True, answer=b""):
+    """Return a finished command that has run the statement of one probe."""
+    step = Step(0, next(readings(b"book ann")), wait_ms=wait_ms)
+    return Done(step, is_accepted, {probe: 1}, answer)
+
+
+def test_a_longer_answer_on_a_known_path_makes_a_run_worth_all_tests_once(search):
+    search._learn([command_at(1)])
+    run = [command_at(1), command_at(1, answer=b"ann bob cyd"), command_at(1)]
+
+    assert search._learn(run) == 1
+    assert search._learn(run) is None
+
+
+def test_a_kept_history_has_the_waits_of_the_steps_that_it_leaves_out(search):
+    rejected = command_at(1, wait_ms=5, is_accepted=False)
+
+    search._learn([rejected, command_at(2, wait_ms=10), command_at(3, wait_ms=100)])
+
+    assert [step.wait_ms for step in search._parent(3)] == [15, 100]
+
+
+def test_a_shorter_history_replaces_a_longer_one_and_is_drawn_no_more_often(search):
+    rejected = command_at(2, is_accepted=False)
+
+    search._learn([command_at(1), rejected])
+    search._learn([rejected])
+
+    assert search._parent(2) == [rejected.step]
+    assert len(search._keys_with[2]) == 1
 
 
 def test_shrinking_goes_on_until_no_step_can_be_removed():
