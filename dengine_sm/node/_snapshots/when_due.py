@@ -188,33 +188,61 @@ def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
     """Return why a snapshot is due; None if no snapshot is due."""
     match facts:
         case Serving():
-            if facts.is_required:
-                return Reason.REQUIRED
-            is_large = facts.store_share > 1 / 3 or facts.log_bytes > facts.max_bytes / 3
-            if is_large or facts.is_store_full:
-                return Reason.SPACE
-            if facts.snapshot_index + 1 < facts.first_index and not facts.is_shared:
-                return Reason.LOST
-            # Waiting until the log outgrows the snapshot keeps the cost of snapshots in proportion
-            # to the amount that is written.
-            if facts.log_bytes > max(facts.min_log_bytes, facts.snapshot_bytes):
-                return Reason.LOG_GROWTH
-            if facts.max_age_s and facts.age_s > facts.max_age_s / _PER_AGE:
-                return Reason.AGE
-            if facts.replay_s > max(_REPLAY_S, _WORK_PER_COST * facts.cost_s):
-                return Reason.SLOW_REPLAY
+            return _why_due_while_serving(facts)
         case Handover() if facts.replay_s > max(_HANDOVER_REPLAY_S, facts.cost_s / STEPS):
             return Reason.SLOW_REPLAY
         case Stopping() if facts.is_overdue and not facts.is_rebuilding:
             return Reason.OVERDUE
-        case Leaving() if facts.applied_index <= facts.saved_index:
-            return Reason.DIFFERING_ANSWERS if facts.answers_differ and not facts.hosts else None
-        case Leaving() if not all([*facts.hosts, *facts.workers]):
-            return Reason.STOP
-        case Leaving() if not facts.workers:
-            is_brief = facts.has_joined and facts.run_s < _SCRIPT_S
-            is_script = is_brief and facts.received_index <= facts.saved_index
-            may_leave = facts.hosts and (is_script or facts.saved_index < facts.replayed_index)
-            return Reason.STOP_UNLESS_HOST_LIVES if may_leave else Reason.STOP
+        case Leaving():
+            return _why_due_when_leaving(facts)
 
     return None
+
+
+def _why_due_while_serving(facts: Serving) -> Reason | None:
+    """Return the first reason for which a serving node needs a snapshot, or None."""
+    if facts.is_required:
+        return Reason.REQUIRED
+
+    is_large = facts.store_share > 1 / 3 or facts.log_bytes > facts.max_bytes / 3
+    if is_large or facts.is_store_full:
+        return Reason.SPACE
+
+    has_gap_before_log = facts.snapshot_index + 1 < facts.first_index
+    if has_gap_before_log and not facts.is_shared:
+        return Reason.LOST
+
+    # Waiting until the log outgrows the snapshot keeps the cost of snapshots in proportion to the
+    # amount that is written.
+    if facts.log_bytes > max(facts.min_log_bytes, facts.snapshot_bytes):
+        return Reason.LOG_GROWTH
+    if facts.max_age_s and facts.age_s > facts.max_age_s / _PER_AGE:
+        return Reason.AGE
+    if facts.replay_s > max(_REPLAY_S, _WORK_PER_COST * facts.cost_s):
+        return Reason.SLOW_REPLAY
+
+    return None
+
+
+def _why_due_when_leaving(facts: Leaving) -> Reason | None:
+    """Return why a custom machine's node needs a final snapshot, or None.
+
+    The module's docstring explains when the node leaves that snapshot to other processes.
+    """
+    is_all_saved = facts.applied_index <= facts.saved_index
+    is_last_host = not facts.hosts
+    if is_all_saved:
+        return Reason.DIFFERING_ANSWERS if facts.answers_differ and is_last_host else None
+
+    are_others_alike = all(facts.hosts) and all(facts.workers)
+    if not are_others_alike:
+        return Reason.STOP
+    if facts.workers:
+        return None
+    if is_last_host:
+        return Reason.STOP
+
+    is_brief = facts.has_joined and facts.run_s < _SCRIPT_S
+    is_script = is_brief and facts.received_index <= facts.saved_index
+    has_replayed_unsaved = facts.saved_index < facts.replayed_index
+    return Reason.STOP_UNLESS_HOST_LIVES if is_script or has_replayed_unsaved else Reason.STOP
