@@ -231,43 +231,67 @@ class Rounds:
             self.first_round.set_result(None)
 
     def _ship(self, is_due: bool, is_urgent: bool, is_check: bool, mark: int = 0) -> BranchWriter:
+        """Make one attempt at a round; see `run` for the flags, and `fence` for `mark`."""
         self._progress()
         began_s = self._clock.wall()
         is_new = self.writer is None
         writer = self.writer or self._reopen()
+
         has_new_commands = bool(self.waiting(writer.end))
         gate = self._node.gate
         must_upload = is_new or is_urgent or (is_due if has_new_commands else is_check)
+        has_work = must_upload or is_check
 
-        if must_upload or is_check:
+        if has_work:
             writer.require_own()
             if must_upload:
                 self._copy_log(writer)
-
-            if (
-                is_urgent
-                or writer.marked < mark
-                or (is_check and not mark and self.waiting(writer.marked))
-            ):
-                writer.mark()
-
-            if is_urgent or is_check:
-                writer.drop_old_marks()
+            self._update_marks(writer, mark, is_urgent=is_urgent, is_check=is_check)
             if self.is_stopping and is_urgent and gate:
                 self._close(writer, gate)
 
-        if must_upload or is_check or (is_due and gate):
+        if has_work or (is_due and gate):
             self._confirm(writer)
 
-        if writer.is_restorable and not self.has_failed("loss"):
-            if must_upload or is_check:
-                self.shipped = writer.end
-            if must_upload or not has_new_commands:
-                self.caught_up_s = began_s
-            if not self._errors:
-                self._remember(behind_since_ms=0)
-
+        is_caught_up = must_upload or not has_new_commands
+        self._record_success(writer, began_s, had_work=has_work, is_caught_up=is_caught_up)
         return writer
+
+    def _update_marks(
+        self, writer: BranchWriter, mark: int, *, is_urgent: bool, is_check: bool
+    ) -> None:
+        """Write a backup mark if the round needs one; an urgent round or a check drops older ones.
+
+        If `mark` is not 0, a check needs a new backup mark only if the present one is below `mark`.
+        Otherwise it needs one if commands follow the present one.
+        """
+        is_plain_check = is_check and not mark
+        if is_urgent or writer.marked < mark or (is_plain_check and self.waiting(writer.marked)):
+            writer.mark()
+
+        if is_urgent or is_check:
+            writer.drop_old_marks()
+
+    def _record_success(
+        self, writer: BranchWriter, began_s: float, *, had_work: bool, is_caught_up: bool
+    ) -> None:
+        """Record how far a round has brought the backup, unless the branch cannot be restored.
+
+        Args:
+            writer: the writer of the branch.
+            began_s: the wall-clock time at which the round began.
+            had_work: whether the round was an upload or a check, and so has confirmed `writer.end`.
+            is_caught_up: whether the round has uploaded the log, or has found no new commands.
+        """
+        if not writer.is_restorable or self.has_failed("loss"):
+            return
+
+        if had_work:
+            self.shipped = writer.end
+        if is_caught_up:
+            self.caught_up_s = began_s
+        if not self._errors:
+            self._remember(behind_since_ms=0)
 
     def _copy_log(self, writer: BranchWriter) -> None:
         for end in writer.ship(self.known):
