@@ -208,7 +208,8 @@ class Rounds:
         except OtherWriterError as exc:
             self.give_up(exc)
         except Exception as exc:
-            self.writer, self.due_s = None, min(self.due_s, self._clock.now() + RETRY_S)
+            self.writer = None
+            self.due_s = min(self.due_s, self._clock.now() + RETRY_S)
             self.report("log", exc)
             raise
         finally:
@@ -378,7 +379,8 @@ class Rounds:
 
         now_ms = int(self._clock.wall() * 1000)
         writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)
-        self._branch, self.reached = writer.branch, writer.end
+        self._branch = writer.branch
+        self.reached = writer.end
         self.shipped = min(self.shipped, writer.end) if writer.is_restorable else 0
         self._remember(has_branch=True, may_take_over=False, backup_id="", parent=0, fork=0, end=())
         return writer
