@@ -670,45 +670,83 @@ class RecordDecoder:
             return
 
         if topic == _ENVELOPES_MAGIC.decode():
-            self.roll_call = {node} if value else {node, *self.roll_call}
-            self.heard_at[node] = record.position
+            self._note_roll_call(node, record.position, is_question=value)
         elif topic == "retention":
             self.retention = max(self.retention, Retention(*value))
         elif topic == "format":
             self.format = value
         elif topic == "version":
-            self.first_version = value if self.first_version is None else self.first_version
+            if self.first_version is None:
+                self.first_version = value
         elif topic == "header":
             self.header_at = record.position
         elif topic == "extra":
             self._is_next_extra = True
         elif topic == "duty":
-            if (duty := Duty(*value[:2])) != self.duties.get(node):
-                self.duties.pop(node, None)
-                self.duties[node] = duty
-            self.differences[node] = "".join(value[2:3])
+            self._note_duty(node, value)
         elif topic == "answers/1":
             self._answer_bytes += len(record.data) + _STORED_BYTES
-            for told in (Told._make([*fields[:4], node]) for fields in value):
-                self.answered_to = max(self.answered_to, told.last)
-                self.on_answers(told)
+            self._note_answers(node, value)
         elif topic == "erased":
             self.erased_to = max(self.erased_to, value)
         elif topic == "raised":
             self.raised_at[node] = value
         elif topic in ("awaits", "offers"):
-            if mark := self.marks.get(value):
-                mark.awaited_by.add(node)
-                mark.offered_by += [node] * (topic == "offers")
+            self._note_handover(node, value, is_offer=topic == "offers")
         elif topic == "skipped":
-            for skipped_index in self.marks.keys() & value:
-                self.marks[skipped_index].skipped_by.add(node)
-        elif mark := self.marks.get(~topic if type(topic) is int and topic < 0 else topic):
-            mark.told[node] = value
-            mark.uploader = mark.uploader or node
-            if node == self._node:
-                mark.checksum = value
-            self._compare(mark, is_last=False)
+            self._note_skipped(node, value)
+        else:
+            self._note_snapshot(node, topic, value)
+
+    def _note_roll_call(self, node: str, position: int, *, is_question: bool) -> None:
+        """Note that a node has begun a new roll call (`is_question`), or has answered one."""
+        self.roll_call = {node} if is_question else {node, *self.roll_call}
+        self.heard_at[node] = position
+
+    def _note_duty(self, node: str, fields: Sequence[str]) -> None:
+        """Note what a host is doing, and the difference of answers that it has found, if any."""
+        duty = Duty(*fields[:2])
+        if duty != self.duties.get(node):
+            self.duties.pop(node, None)  # a changed duty goes to the end of the order
+            self.duties[node] = duty
+
+        self.differences[node] = "".join(fields[2:3])
+
+    def _note_answers(self, node: str, ranges: Iterable[Sequence[Any]]) -> None:
+        """Pass each checksum of a host's answers to `on_answers`."""
+        for fields in ranges:
+            told = Told._make([*fields[:4], node])
+            self.answered_to = max(self.answered_to, told.last)
+            self.on_answers(told)
+
+    def _note_handover(self, node: str, index: int, *, is_offer: bool) -> None:
+        """Note that an upgraded node awaits the snapshot at `index`, and may offer its state."""
+        if mark := self.marks.get(index):
+            mark.awaited_by.add(node)
+            if is_offer:
+                mark.offered_by.append(node)
+
+    def _note_skipped(self, node: str, indexes: Iterable[int]) -> None:
+        """Note that a node takes no snapshot at the snapshot marks with these log indexes."""
+        for index in self.marks.keys() & indexes:
+            self.marks[index].skipped_by.add(node)
+
+    def _note_snapshot(self, node: str, topic: Any, checksum: bytes) -> None:
+        """Note the checksum of a node's snapshot, and compare the checksums so far.
+
+        The record is ignored if `topic` names no snapshot mark that is kept. That includes the
+        forms of `state` records that this release does not know.
+        """
+        is_complement = type(topic) is int and topic < 0
+        mark = self.marks.get(~topic if is_complement else topic)
+        if mark is None:
+            return
+
+        mark.told[node] = checksum
+        mark.uploader = mark.uploader or node
+        if node == self._node:
+            mark.checksum = checksum
+        self._compare(mark, is_last=False)
 
     def _compare(self, mark: SnapshotMarkState, *, is_last: bool) -> None:
         if mark.checksum is not None:
