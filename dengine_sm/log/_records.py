@@ -89,7 +89,10 @@ from dengine_sm.log._version_entries import Change, VersionEntry, change_in
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, Batch, Committed, SnapshotMark
 from dengine_sm.log.store import Record
 
-_MAGIC, _ENVELOPES_MAGIC, _VERSION_MAGIC = _MAGICS = b"DSM2", b"DSM3", b"DSM5"
+_MAGIC = b"DSM2"
+_ENVELOPES_MAGIC = b"DSM3"
+_VERSION_MAGIC = b"DSM5"
+_MAGICS = (_MAGIC, _ENVELOPES_MAGIC, _VERSION_MAGIC)
 SEAL = b"DSM0"
 """The record that ends a log whose data has moved. Nodes, also those of 0.3.0, stop at a record of
 a version that they do not know.
@@ -249,7 +252,8 @@ def pack_mark(read: int, *, is_optional: bool = False) -> bytes:
     At an optional snapshot mark, other nodes need not take a snapshot. It is encoded with a leading
     zero byte. Release 0.5.0 does not notice that byte, and takes a snapshot as usual.
     """
-    return read.to_bytes(_MARK_BYTES + is_optional, "big")
+    size_bytes = _MARK_BYTES + 1 if is_optional else _MARK_BYTES
+    return read.to_bytes(size_bytes, "big")
 
 
 def pack_state(node: str, index: int, checksum: bytes) -> bytes:
@@ -641,11 +645,20 @@ class RecordDecoder:
         for mark in self.marks.values():
             self._compare(mark, is_last=True)
 
-        self.is_mark_extra, self._is_next_extra = self._is_next_extra, False
+        self.is_mark_extra = self._is_next_extra
+        self._is_next_extra = False
+
         mark = self.marks.setdefault(self.position.index, SnapshotMarkState(self.position))
-        mark.position, mark.bytes_before, mark.uploader = self.position, self.read_bytes, ""
-        mark.is_optional, mark.is_skipped, mark.skipped_by = False, False, set()
-        mark.is_declined, mark.answer_bytes_before = False, self._answer_bytes
+        mark.position = self.position
+        mark.bytes_before = self.read_bytes
+        mark.answer_bytes_before = self._answer_bytes
+
+        # An earlier snapshot mark at the same log index may have set these.
+        mark.uploader = ""
+        mark.is_optional = False
+        mark.is_skipped = False
+        mark.skipped_by = set()
+        mark.is_declined = False
 
         while len(self.marks) > _MARKS_KEPT:
             del self.marks[min(self.marks)]
