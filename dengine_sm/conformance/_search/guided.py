@@ -45,10 +45,10 @@ search usually spends its budget of steps in a fraction of this time. It takes l
 does much work in native code, because probes do not count that work.
 """
 
-_Key = tuple[tuple[Any, ...], str, int]
-"""The key of a kept history: (path of its last step, name of a context, value of that context). The
-path is a tuple of whether the step was accepted, followed by (probe, rough count) pairs.
-"""
+_Path = tuple[Any, ...]
+"""The path of a step: whether the step was accepted, followed by (probe, rough count) pairs."""
+_Key = tuple[_Path, str, int]
+"""The key of a kept history: (path of its last step, name of a context, value of that context)."""
 
 
 class GuidedSearch:
@@ -230,48 +230,78 @@ class GuidedSearch:
         sources = {value.kind for finished in done for value in finished.step.message.references}
         counts_matter = self._trial.profile != "quick"
 
-        for position, (step, is_accepted, counts, answer) in enumerate(done):
-            rough = [(probe, _rough(count)) for probe, count in counts.items()]
-            path, is_command = (is_accepted, *rough), is_accepted and not step.is_query
-            times[path] += is_command
+        for position, finished in enumerate(done):
+            step = finished.step
+            path = _path_of(finished)
+            is_command = finished.is_accepted and not step.is_query
+            if is_command:
+                times[path] += 1
+
+            # A step takes over the waits of the steps before it that were not kept.
             wait_ms += step.wait_ms
             last = step if wait_ms == step.wait_ms else attrs.evolve(step, wait_ms=wait_ms)
-            if path not in self._paths:
-                self._paths.add(path)
-                self._steps[step.kind] += [attrs.evolve(step, wait_ms=0)] * (1 + 2 * is_accepted)
-                reached = {(probe, count if counts_matter else 1) for probe, count in rough}
-                new_at = position if reached - self._tested else new_at
-                self._tested |= reached
 
-            # The same path may leave a different state if it follows another command, has already
-            # been taken many times, or gets a larger amount. A longer answer shows more of the
-            # state. So each of these four circumstances is a context.
-            keys: list[_Key] = [(path, "times", _rough(times[path]))]
-            if is_command:
-                keys += [(path, "after", previous), (path, "amount", _magnitude(step))]
-
-            if is_accepted:
-                keys.append((path, "answer", _rough(len(_WORD.findall(answer, 0, 500)) // 2)))
-                new_at = position if counts_matter and keys[-1] not in self._histories else new_at
-
-            for key in keys:
-                if key not in self._histories:
-                    for probe in counts or [-1]:
-                        self._keys_with[probe].append(key)
-                if key not in self._histories or len(kept) < self._histories[key][1]:
-                    self._histories[key] = kept, len(kept), last
+            is_untested = self._learn_path(path, finished, counts_matter=counts_matter)
+            keys = _keys_of(path, finished, times=times[path], previous=previous)
+            new_contexts = self._keep(keys, finished.counts, kept, last)
+            if is_untested or (counts_matter and "answer" in new_contexts):
+                new_at = position
 
             # Later steps can depend only on an accepted command, or on an answer that they refer
             # to. So a kept history can have any other step only as its last step.
-            if is_command or (is_accepted and step.kind in sources):
+            if is_command or (finished.is_accepted and step.kind in sources):
                 kept.append(last)
-                wait_ms, previous = 0, hash((*counts,))
+                wait_ms = 0
+                previous = hash((*finished.counts,))
 
+        self._tally(done)
+        return new_at
+
+    def _learn_path(self, path: _Path, finished: Done, *, counts_matter: bool) -> bool:
+        """If a step's path is new, add the step to those to draw from, and note what it reaches.
+
+        Return whether the step reaches a statement that was not in `_tested` yet. With
+        `counts_matter`, a new rough count of a statement also qualifies.
+        """
+        if path in self._paths:
+            return False
+        self._paths.add(path)
+
+        copies = 3 if finished.is_accepted else 1
+        self._steps[finished.step.kind] += [attrs.evolve(finished.step, wait_ms=0)] * copies
+
+        reached = {(probe, count if counts_matter else 1) for probe, count in path[1:]}
+        is_untested = not reached <= self._tested
+        self._tested |= reached
+        return is_untested
+
+    def _keep(
+        self, keys: Sequence[_Key], counts: dict[int, int], kept: list[Step], last: Step
+    ) -> set[str]:
+        """Keep the history `[*kept, last]` under each key that has none yet, or a longer one.
+
+        `counts` has the probes of the last step. Return the names of the contexts in the new keys.
+        """
+        new_contexts: set[str] = set()
+        for key in keys:
+            is_new = key not in self._histories
+            if is_new:
+                _, context, _ = key
+                new_contexts.add(context)
+                for probe in counts or [-1]:
+                    self._keys_with[probe].append(key)
+
+            if is_new or len(kept) < self._histories[key][1]:
+                self._histories[key] = kept, len(kept), last
+
+        return new_contexts
+
+    def _tally(self, done: Sequence[Done]) -> None:
+        """Note a run's accepted kinds and linked examples, and count a visit of its probes."""
         accepted = [finished.step for finished in done if finished.is_accepted]
-        self._accepted.update(item.kind for item in accepted)
+        self._accepted.update(step.kind for step in accepted)
         self.linked.update(self._examples[step.kind] for step in accepted if self._is_linked(step))
         self._visits.update({probe for finished in done for probe in finished.counts})
-        return new_at
 
     def _is_linked(self, step: Step) -> bool:
         """Tell whether a step is its example with references in place of some, but not all, values.
@@ -546,6 +576,37 @@ class GuidedSearch:
         yield None
         yield from editor.repeated(span, rng.choice((0, 3)), run)
         yield from self._more(30, rng.randrange(-30, 30), run)
+
+
+def _path_of(finished: Done) -> _Path:
+    rough_counts = [(probe, _rough(count)) for probe, count in finished.counts.items()]
+    return (finished.is_accepted, *rough_counts)
+
+
+def _keys_of(path: _Path, finished: Done, *, times: int, previous: int) -> list[_Key]:
+    """Return a key for each context of a step.
+
+    The same path may leave a different state if it follows another command, has already been taken
+    many times, or gets a larger amount. A longer answer shows more of the state. So each of these
+    four circumstances is a context.
+
+    Args:
+        path: the path of the step.
+        finished: the step, with its outcome.
+        times: how many accepted commands of the run have taken the path, up to and with this step.
+        previous: a hash of the probes of the previous step that was kept; 0 if there is none.
+    """
+    keys: list[_Key] = [(path, "times", _rough(times))]
+    if not finished.is_accepted:
+        return keys
+
+    if not finished.step.is_query:
+        keys.append((path, "after", previous))
+        keys.append((path, "amount", _magnitude(finished.step)))
+
+    words = _WORD.findall(finished.answer, 0, 500)
+    keys.append((path, "answer", _rough(len(words) // 2)))
+    return keys
 
 
 def _magnitude(step: Step) -> int:
