@@ -60,7 +60,8 @@ class GuidedSearch:
     """
 
     def __init__(self, trial: Trial) -> None:
-        self._trial, self._rng = trial, Random(trial.seed)  # noqa: S311 - no secret
+        self._trial = trial
+        self._rng = Random(trial.seed)  # noqa: S311 - no secret
         self._attempts: Counter[int] = Counter()
         """For each probe, how many runs have aimed at an unreached statement that follows it."""
 
@@ -132,12 +133,13 @@ class GuidedSearch:
         # few runs. So this many extra runs without reloads follow.
         more = 0 if isinstance(self._trial.unstarted, Adapter) else self._trial.if_fast(25)
 
-        while self._steps and (spent < budget or (more := more - 1) >= 0):
+        while self._steps and (spent < budget or more > 0):
             run = Run(self._trial, is_watchful=self._rng.random() < 0.3, until_s=until_s)
             is_long = spent > budget / 5 and spent_on_long < _SHARE_OF_LONG * spent
             is_early = spent <= min(budget / 5, 5000)
             plan = self._in_order(run) if is_early else self._plan(run, is_long)
             if spent >= budget:
+                more -= 1
                 steps = self._parent()[:_SHORT]
                 plan = chain(steps, steps[-1:] * 11, self._more(15, -1, run))
 
@@ -147,13 +149,17 @@ class GuidedSearch:
                 self.has_given_up = True
                 return
 
-            spent = spent + run.cost
-            spent_on_long = spent_on_long + run.cost * is_long
+            spent += run.cost
+            if is_long:
+                spent_on_long += run.cost
+
             new_at = self._learn(run.done)
             is_sampled = not is_long and spent - sampled > _STEPS_BETWEEN_SAMPLES
             if run.is_suspicious or is_sampled or new_at is not None:
-                sampled = spent if is_sampled else sampled
-                spent += _STEPS_OF_A_DIAGNOSIS * run.is_suspicious
+                if is_sampled:
+                    sampled = spent
+                if run.is_suspicious:
+                    spent += _STEPS_OF_A_DIAGNOSIS
                 yield run, run.history(reloads_before=None if run.is_suspicious else new_at)
             else:
                 yield run, None
@@ -170,8 +176,12 @@ class GuidedSearch:
             nonlocal best
             # This run only has to collect the machine's answers. A reload affects only a replica,
             # so it cannot change those answers, and is left out.
-            (again := Run(self._trial, reloads=False)).follow(iter(steps))
-            if has_failed := fails(history := again.history()):
+            again = Run(self._trial, reloads=False)
+            again.follow(iter(steps))
+
+            history = again.history()
+            has_failed = fails(history)
+            if has_failed:
                 best = history
             return has_failed
 
@@ -199,18 +209,21 @@ class GuidedSearch:
         """
         trial = self._trial
         ranked = []
-        seen = set[int]()
+        seen: set[int] = set()
         ranks: Counter[Hashable] = Counter()
         by_length = sorted(self._histories.items(), key=lambda kept: kept[1][1])
         for (path, *_), (steps, length, last) in by_length:
             if path[0] and not last.is_query and length <= trial.effort(_SHORT, 300, 3000):
                 ranks[path] += 1
-                seen |= (new := {probe for probe, _ in path[1:]} - seen)
-                ranked.append((-length if new else ranks[path], [*steps[:length], last]))
+                new_probes = {probe for probe, _ in path[1:]} - seen
+                seen |= new_probes
+                rank = -length if new_probes else ranks[path]
+                ranked.append((rank, [*steps[:length], last]))
 
         ranked.sort(key=lambda candidate: candidate[0])
         for _, steps in ranked[: trial.if_fast(trial.effort(15, 200, 2000))]:
-            (run := Run(trial, reloads=False)).follow(iter(steps))
+            run = Run(trial, reloads=False)
+            run.follow(iter(steps))
             log = [*filter(None, run.history().steps)][len(trial.with_settings([])) :]
             times = pairwise([1, *(entry.elapsed_ms for entry in log)])
             yield [(entry.data, now - then) for entry, (then, now) in zip(log, times, strict=True)]
@@ -329,12 +342,11 @@ class GuidedSearch:
         example needs. A few random steps follow.
         """
         rng = self._rng
-        order = list[list[Step]]()
+        order: list[list[Step]] = []
         for steps, count in zip(self._steps, self._readings, strict=True):
             # A query may need an item that a later command deletes.
-            order.insert(
-                rng.randint(1, len(order) or 1) if steps[0].is_query else len(order), steps[:count]
-            )
+            position = rng.randint(1, len(order) or 1) if steps[0].is_query else len(order)
+            order.insert(position, steps[:count])
 
         for steps in order * 2:
             if self._histories and rng.random() < 0.25:
@@ -440,7 +452,8 @@ class GuidedSearch:
         else:
             yield from self._more(rng.choice((1, 2, 6)), -1, run)
 
-        yield from [None] * (rng.random() < 0.5)
+        if rng.random() < 0.5:
+            yield None
         yield from (last, last, editor.varied(last, run), editor.related(last, run))
 
     def _edited(self, steps: list[Step], run: Run) -> Plan:
@@ -496,14 +509,16 @@ class GuidedSearch:
         """
         if self._rng.random() < 0.6:
             return steps[-self._rng.choice((1, 1, 1, 2, 3, 8)) :]
-        span, needed = list[Step](), {steps[-1].kind}
+
+        span: list[Step] = []
+        needed = {steps[-1].kind}
         is_whole = self._rng.random() < 0.3  # a step may also need steps that it does not refer to
         for step in reversed(steps):
-            if (is_whole or step.kind in needed) and all(
-                step.kind != chosen.kind for chosen in span
-            ):
+            is_wanted = is_whole or step.kind in needed
+            if is_wanted and all(step.kind != chosen.kind for chosen in span):
                 needed.update(item.kind for item in step.message.references)
                 span.insert(0, step)
+
         return [self._editor.with_latest_answers(step) for step in span]
 
     def _more(self, count: int, reload_at: int, run: Run) -> Plan:
