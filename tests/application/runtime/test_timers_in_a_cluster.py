@@ -1,0 +1,183 @@
+"""Only the service's node with the write lease runs timers, and no timer stops the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, runs
+from support.applications import program
+from support.shared_nodes import Cluster
+from support.virtual_time import VirtualStore
+
+from dengine_sm import NotRunningError
+from dengine_sm.application._runtime import write_lease
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+
+@pytest.fixture
+async def log(tmp_path):
+    async with contested(tmp_path) as log:
+        yield log
+
+
+async def parked_timers(node):
+    return (await node.describe_machine()).get("parked_timers", [])
+
+
+async def test_a_node_takes_the_lease_before_it_runs_a_timer(log):
+    await log.schedule_due(["timer"])
+
+    assert await log.write("a") == 2
+    assert log.kinds == ["wait", "effect"]
+
+
+async def test_timers_that_fill_batches_commit_in_order_before_the_command(log):
+    await log.schedule_due(["timer 1", "timer 2", "timer 3"], FULL_BATCH_S)
+
+    assert await log.write("a") == 4
+    assert await log.lines() == runs == ["timer 1", "timer 2", "timer 3", "a"]
+
+
+async def test_a_timer_whose_effect_loses_commits_once(log):
+    await log.schedule_due(["timer 1", "timer 2"], FULL_BATCH_S)
+    log.before["effect"] = [log.rival_commits]
+
+    assert await log.write("a") == 3
+    assert await log.lines() == ["timer 1", "timer 2", "a"]
+    assert runs == ["timer 1", "timer 1", "timer 2", "a"]
+
+
+async def test_a_reservation_for_one_batch_of_timers_does_not_outlast_its_commit(log):
+    async def stall_and_overtake(_batch):
+        await asyncio.sleep(write_lease.SILENT_S)
+        await log.rival_commits()
+
+    await log.schedule_due(["timer 1", "timer 2"], FULL_BATCH_S)
+    log.before["effect"] = [stall_and_overtake]
+
+    assert await log.write("a") == 3
+    assert log.kinds.count("reservation") == 1
+
+
+async def test_a_timer_that_hangs_is_quarantined_and_the_command_behind_it_commits(log, caplog):
+    await log.schedule_due(["hangs"], 200)
+
+    assert await log.write("a") == 1
+    assert await parked_timers(log.node) == ["1: write"]
+    assert runs == ["hangs", "a"]
+    assert "timer 1 is parked" in caplog.text
+
+
+async def test_a_timer_that_keeps_its_node_from_renewing_is_quarantined(log, caplog):
+    async def stall(_batch):
+        await asyncio.sleep(write_lease.SILENT_S)
+
+    async def overtake_and_stall_next_renewal(_batch):
+        await log.rival_commits()
+        log.before["wait"] = [stall]
+
+    async def stall_next_renewal(_batch):
+        log.before["wait"] = [stall]
+
+    await log.schedule_due(["slow"], write_lease.SILENT_S)
+    log.before["wait"] = [stall_next_renewal]
+    log.before["effect"] = [overtake_and_stall_next_renewal] * 3 + [log.rival_commits]
+
+    assert await log.write("a") == 1
+    assert await parked_timers(log.node) == ["1: write"]
+    assert runs.count("slow") == 3
+    assert "the scheduled command write lost the write lease 3 times" in caplog.text
+    assert "timer 1 is parked" in caplog.text
+
+
+async def test_a_temporary_node_leaves_a_due_timer_to_the_service(log):
+    temporary = await log.cluster.start(Journal, is_temporary=True)
+    await log.schedule_due(["timer"])
+
+    call = asyncio.ensure_future(temporary.execute(Journal.write, "a"))
+    await asyncio.sleep(0.1)
+    await log.write("service")
+
+    assert await call == 3
+    assert runs == ["timer", "service", "a"]
+
+
+async def test_a_temporary_node_refuses_a_command_behind_a_timer_that_no_service_runs(log):
+    await log.node.execute(Journal.write_later, ["timer"])
+    await log.node.stop()
+    temporary = await log.cluster.start(Journal, is_temporary=True)
+    assert await temporary.execute(Journal.write, "early") == 1
+    await log.pass_delay()
+    last_applied = temporary.last_applied
+
+    with pytest.raises(NotRunningError, match="a timer is due"):
+        await temporary.execute(Journal.write, "late")
+
+    assert runs == ["early"]
+    assert temporary.last_applied == last_applied
+
+
+async def test_a_temporary_node_stops_waiting_for_a_service_that_does_not_run_the_timer(log):
+    await log.node.execute(Journal.write_later, ["timer"])
+    temporary = await log.cluster.start(Journal, is_temporary=True)
+    await log.pass_delay()
+
+    with pytest.raises(NotRunningError, match="a timer is due"):
+        await temporary.execute(Journal.write, "late")
+
+    assert runs == []
+
+
+async def test_a_temporary_node_appends_nothing_to_a_log_without_a_schema(tmp_path):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
+        temporary = await cluster.start(Journal, is_temporary=True)
+
+        with pytest.raises(NotRunningError, match="no node has deployed"):
+            await temporary.execute(Journal.write, "a")
+
+        await temporary.stop()
+        assert temporary._core.log.last_log_id.index == 0
+
+
+BELL = """
+    class Bell(Machine):
+        rung: int = 0
+
+        @command
+        def count(self) -> int:
+            return self.rung
+"""
+RINGING = """
+        @command
+        def ring(self) -> None:
+            self.rung += 1
+
+        @command
+        def ring_later(self) -> None:
+            self.call_later(timedelta(seconds=1), Bell.ring)
+"""
+
+
+@pytest.mark.parametrize(("other_runs_it", "rung"), [(True, 1), (False, 0)])
+async def test_a_node_that_lacks_a_timers_command_waits_briefly_for_a_node_that_has_it(
+    tmp_path, other_runs_it, rung
+):
+    old = program(BELL).Bell
+    new = program(BELL + RINGING).Bell
+    async with contested(tmp_path, old) as log:
+        other = await log.cluster.start(new)
+        await other.execute(new.ring_later)
+        await log.node.execute(old.count)
+        await other._core.end_jobs(0)
+        await log.pass_delay()
+
+        call = asyncio.ensure_future(log.node.execute(old.count))
+        await asyncio.sleep(0.1)
+        assert not call.done()
+        if other_runs_it:
+            await other.execute(new.count)
+
+        assert await call == rung
+        assert log.kinds.count("end") == 1
