@@ -259,43 +259,14 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             is_news = other is not None and (warned_code is None or other.is_edit_of(warned_code))
             return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
 
-        case PrimaryMet(primary, True, gave_way_ns) if gave_way_ns > primary.loaded_ns and (
-            own.code.is_edit_of(primary)
-        ):
-            # This is a rollback. Another worker has deployed this code and handed the node back, so
-            # a start in this process would only hand it back again.
-            code = attrs.evolve(own.code, gives_way=GivesWay.OUTDATED)
-            return decide(attrs.evolve(own, code=code), others, PrimaryMet(primary))
-        case PrimaryMet(primary, must_deploy):
-            # The primary worker may have started after this process called `serve()`. Renewing the
-            # time of the call makes this code the later one.
-            if must_deploy and own.code.is_edit_of(primary):
-                own = attrs.evolve(own, code=own.code.served())
-            own = attrs.evolve(own, is_superseded=primary.supersedes(own.code))
-            is_needed = (
-                must_deploy and own.may_run_node and not (primary.is_served or own.is_superseded)
-            )
-            if not (is_needed or own.code.supersedes(primary)):
-                return attrs.evolve(own, primary=primary, failure=None), Action.FOLLOW
-            # After a failed start there is no second challenge, so code that cannot start
-            # interrupts the service only once.
-            can_start = own.may_run_node and own.failure is None
-            return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
+        case PrimaryMet():
+            return _meet_primary(own, event)
         case SuccessorAnnounced(successor):
-            # A process that has sent no command lets the successor go first, even if both have the
-            # same code. If it took the lock, it would lose the node to the earlier primary worker.
-            defers = successor.supersedes(own.code) or not own.code.has_commanded
-            return attrs.evolve(own, is_superseded=defers), Action.NOTHING
+            return _note_successor(own, successor)
         case Happened.PRIMARY_LOST:
             return attrs.evolve(own, primary=None), Action.NOTHING
         case Happened.NODE_FREE:
-            # A process only pauses, and then tries the lock after all, because the successor may
-            # die before it takes the lock.
-            if own.is_outranked and not own.code.has_commanded:
-                return own, Action.DEFER_LONGER
-            is_second = own.is_superseded or own.failure is not None
-            gives_way = bool(own.code.gives_way) and others.have_other_schema()
-            return own, (Action.COMPETE, Action.DEFER, Action.DEFER_LONGER)[is_second + gives_way]
+            return own, _turn_at_lock(own, others)
 
         case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
@@ -328,6 +299,59 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.STARTED_WITH_DROPS | Happened.DEPLOY_NEEDED:
             return _give_way(own, others, GivesWay.AWAITS_DEPLOY)
     assert_never(event)
+
+
+def _meet_primary(own: Candidate, event: PrimaryMet) -> Decision:
+    """Decide whether this process follows the primary worker that it has just connected to."""
+    primary = event.code
+    must_deploy = event.must_deploy
+    if must_deploy and own.code.is_edit_of(primary):
+        if event.gave_way_ns > primary.loaded_ns:
+            # This is a rollback. Another worker has deployed this code and handed the node back, so
+            # a start in this process would only hand it back again.
+            code = attrs.evolve(own.code, gives_way=GivesWay.OUTDATED)
+            must_deploy = False
+        else:
+            # The primary worker may have started after this process called `serve()`. Renewing the
+            # time of the call makes this code the later one.
+            code = own.code.served()
+        own = attrs.evolve(own, code=code)
+
+    own = attrs.evolve(own, is_superseded=primary.supersedes(own.code))
+    is_needed = must_deploy and own.may_run_node and not (primary.is_served or own.is_superseded)
+    if not (is_needed or own.code.supersedes(primary)):
+        return attrs.evolve(own, primary=primary, failure=None), Action.FOLLOW
+
+    # After a failed start there is no second challenge, so code that cannot start interrupts the
+    # service only once.
+    can_start = own.may_run_node and own.failure is None
+    return own, Action.CHALLENGE if can_start else Action.HOLD_CALLS
+
+
+def _note_successor(own: Candidate, successor: CodeFingerprint) -> Decision:
+    """Record whether this process lets the announced successor try the lock first."""
+    # A process that has sent no command lets the successor go first, even if both have the same
+    # code. If it took the lock, it would lose the node to the earlier primary worker.
+    defers = successor.supersedes(own.code) or not own.code.has_commanded
+    return attrs.evolve(own, is_superseded=defers), Action.NOTHING
+
+
+def _turn_at_lock(own: Candidate, others: Others) -> Action:
+    """Decide how soon this process tries the directory's lock, now that the lock is free.
+
+    A process only pauses, and then tries the lock after all, because the successor may die before
+    it takes the lock.
+    """
+    if own.is_outranked and not own.code.has_commanded:
+        return Action.DEFER_LONGER
+
+    is_second_choice = own.is_superseded or own.failure is not None
+    gives_way = bool(own.code.gives_way) and others.have_other_schema()
+    if is_second_choice and gives_way:
+        return Action.DEFER_LONGER
+    if is_second_choice or gives_way:
+        return Action.DEFER
+    return Action.COMPETE
 
 
 def _may_deploy(others: Others) -> bool:
