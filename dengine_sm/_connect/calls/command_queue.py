@@ -406,7 +406,6 @@ class CommandQueue:
         """Do the work of `_attempt`, and remove each call from the list once it has its outcome."""
         sender = self.sender
         was_in_doubt = calls[0].may_have_run
-        in_order = False
         outcomes: Outcomes
         handed = None
         try:
@@ -414,32 +413,17 @@ class CommandQueue:
             node = sender.route(calls)
             # An answer from this process's own node cannot get lost, so it needs no session.
             if was_in_doubt or node is None or sender.uses_sessions_here:
-                # The calls of a series are spared, so this covers any batch with several of them.
-                if len(batch.spared) > 1:
-                    self._forget_old_sessions()
-                while calls_without_session := [
-                    call for call in calls if not self._lend_session(call)
-                ]:
-                    await self.open_sessions(node, len(calls_without_session))
-                    node = sender.route(calls)  # another process may have taken over meanwhile
-                if len(calls) > 1 and not was_in_doubt:
-                    self._sort_sessions(calls)
+                node = await self._lend_sessions(calls, batch, node, was_in_doubt)
 
-            with self._lock:  # a caller that abandons its call must learn whether it was sent
-                for call in [*calls]:
-                    if call.is_abandoned:
-                        calls.remove(call)
-                        self._release_session(call)
-                    else:
-                        call.may_have_run = True
-                        in_order |= call.series is not None
-
+            in_order = self._mark_as_sent(calls)
             commands = [call.encoded() for call in calls]
             if is_queued and calls and (handed := await sender.hand_over(node, commands)):
                 outcomes = handed.outcomes
                 _resume(is_queued)
+            elif calls:
+                outcomes = await sender.send(node, commands, in_order)
             else:
-                outcomes = await sender.send(node, commands, in_order) if calls else []
+                outcomes = []
         except Exception as exc:
             outcomes = [exc] * len(calls)
 
@@ -452,9 +436,47 @@ class CommandQueue:
             if not calls:
                 return answered_count
 
-            lost_error = ProposalOutcomeUnknown("the node has stopped")
             further = handed.further() if handed else sender.send(node, [])
-            outcomes = await further or [lost_error] * len(calls)
+            outcomes = await further
+            if not outcomes:  # the connection was lost
+                outcomes = [ProposalOutcomeUnknown("the node has stopped")] * len(calls)
+
+    async def _lend_sessions(
+        self, calls: list[Call], batch: _Batch, node: Node | None, was_in_doubt: bool
+    ) -> Node | None:
+        """Give a session to each call that needs one, and open more if too few are idle.
+
+        Returns:
+            `node`, or the new result of `Sender.route` if sessions had to be opened.
+        """
+        # The calls of a series are spared, so this covers any batch with several of them.
+        if len(batch.spared) > 1:
+            self._forget_old_sessions()
+
+        while calls_without_session := [call for call in calls if not self._lend_session(call)]:
+            await self.open_sessions(node, len(calls_without_session))
+            node = self.sender.route(calls)  # another process may have taken over meanwhile
+
+        if len(calls) > 1 and not was_in_doubt:
+            self._sort_sessions(calls)
+        return node
+
+    def _mark_as_sent(self, calls: list[Call]) -> bool:
+        """Remove the abandoned calls from a batch, and note that the other calls may have run.
+
+        Returns:
+            Whether the batch has to be sent in order, because a call of a series remains in it.
+        """
+        in_order = False
+        with self._lock:  # a caller that abandons its call must learn whether it was sent
+            for call in [*calls]:
+                if call.is_abandoned:
+                    calls.remove(call)
+                    self._release_session(call)
+                else:
+                    call.may_have_run = True
+                    in_order |= call.series is not None
+        return in_order
 
     def _deliver(self, calls: list[Call], outcomes: Outcomes, was_in_doubt: bool) -> int:
         """End or retry the calls that have outcomes; return how many `execute` calls have ended."""
