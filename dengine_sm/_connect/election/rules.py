@@ -257,7 +257,8 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             other = own.primary if own.has_other_code else None
             warned_code = own.warned_of
             is_news = other is not None and (warned_code is None or other.is_edit_of(warned_code))
-            return attrs.evolve(own, warned_of=other), Action.WARN if is_news else Action.NOTHING
+            action = Action.WARN if is_news else Action.NOTHING
+            return attrs.evolve(own, warned_of=other), action
 
         case PrimaryMet():
             return _meet_primary(own, event)
@@ -271,9 +272,10 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
         case Happened.NODE_SERVING:
-            return attrs.evolve(
+            serving_state = attrs.evolve(
                 own, failure=None, is_superseded=False, is_outranked=False, warned_of=None
-            ), Action.NOTHING
+            )
+            return serving_state, Action.NOTHING
         case Happened.CHALLENGED:
             return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
         case Happened.OUTRANKED:
@@ -399,7 +401,9 @@ def _insist(own: Candidate) -> Decision:
     if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
         code = attrs.evolve(own.code, gives_way=GivesWay.NO)
         return _claim(attrs.evolve(own, code=code, insists=True))
-    return (own, Action.NOTHING) if own.primary is None or own.code.has_commanded else _claim(own)
+    if own.primary is None or own.code.has_commanded:
+        return own, Action.NOTHING
+    return _claim(own)
 
 
 def _claim(own: Candidate) -> Decision:
