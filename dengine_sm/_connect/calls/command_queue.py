@@ -138,7 +138,8 @@ class CommandQueue:
 
         self.is_closing = False
         self.overload: Overload | None = None
-        self.shed, self._limit_s = ShedReport(sender), limit_of(self._timeout_s)
+        self.shed = ShedReport(sender)
+        self._limit_s = limit_of(self._timeout_s)
         self._spared: dict[Call, None] = {}
         """The waiting calls that are spared. In an overload, they overtake the other calls."""
         self._under_way = self._answers = 0
@@ -172,7 +173,8 @@ class CommandQueue:
             series.is_stopped |= self.is_closing
             series.waiting.append(call)
             if not (series.is_under_way or series.is_stopped):
-                series.is_under_way, series.progress_s = True, time.monotonic()
+                series.progress_s = time.monotonic()
+                series.is_under_way = True
                 self._append([call])
 
     def _append(self, calls: list[Call]) -> None:
@@ -241,7 +243,8 @@ class CommandQueue:
 
     async def run(self) -> None:
         """Send the calls until this coroutine is cancelled, and then fail the remaining calls."""
-        self._loop, calls = asyncio.get_running_loop(), list[Call]()
+        self._loop = asyncio.get_running_loop()
+        calls: list[Call] = []
         try:
             while True:
                 if not (calls := self._take()):
@@ -257,11 +260,11 @@ class CommandQueue:
         finally:
             with self._lock:
                 self.is_closing = True
-                calls += [
-                    *self._waiting,
-                    *(call for aside in self._aside.values() for call in aside),
-                ]
-                for series in (stopped_series := {call.series for call in calls if call.series}):
+                aside_calls = [call for aside in self._aside.values() for call in aside]
+                calls += [*self._waiting, *aside_calls]
+
+                stopped_series = {call.series for call in calls if call.series}
+                for series in stopped_series:
                     self.stop(series, ())
 
             _wake(stopped_series)
@@ -277,7 +280,8 @@ class CommandQueue:
         handed over one after another, so that the calls keep their order.
         """
         assert self._worker is not None
-        is_queued, handed = self._loop.create_future(), self._handed
+        handed = self._handed
+        is_queued = self._loop.create_future()
         task = self._set_aside(self._attempt(calls, is_queued), calls)
         handed[task] = len(calls), time.monotonic()
         task.add_done_callback(handed.pop)
@@ -287,11 +291,13 @@ class CommandQueue:
         stalled_s = min(_STALLED_S, self._timeout_s / 4)
         # While the node is busy, further calls stay in the queue, where their callers can still
         # abandon them before they are sent.
-        while handed and (
-            sum(size for size, _ in handed.values()) >= MAX_BATCH_COMMANDS
-            or (len(handed) >= _MOST_SOCKETS and not self._worker.node)
-            or time.monotonic() - next(iter(handed.values()))[1] > stalled_s
-        ):
+        while handed:
+            _, oldest_sent_s = next(iter(handed.values()))
+            is_full = sum(size for size, _ in handed.values()) >= MAX_BATCH_COMMANDS
+            lacks_sockets = len(handed) >= _MOST_SOCKETS and not self._worker.node
+            is_stalled = time.monotonic() - oldest_sent_s > stalled_s
+            if not (is_full or lacks_sockets or is_stalled):
+                return
             await asyncio.wait(handed, return_when=asyncio.FIRST_COMPLETED)
 
     async def _gather(self, count: int) -> None:
@@ -303,7 +309,8 @@ class CommandQueue:
         with self._lock:
             if len(self._waiting) >= MAX_BATCH_COMMANDS:
                 return
-            self._arrived, self._expected = self._loop.create_future(), len(self._waiting) + count
+            self._arrived = self._loop.create_future()
+            self._expected = len(self._waiting) + count
             self._is_asleep = True
 
         timer = self._loop.call_later(_GATHER_S, _resume, self._arrived)
@@ -322,7 +329,7 @@ class CommandQueue:
         calls, because only the series has to be sent in order. And it does not mix spared calls
         with others, because a server sheds a request as a whole.
         """
-        calls = list[Call]()
+        calls: list[Call] = []
         size_bytes = 0
         room = MAX_BATCH_COMMANDS
         with self._lock:
@@ -350,7 +357,8 @@ class CommandQueue:
                     calls.append(call)
                     room -= 1
                 else:
-                    calls += (taken := call.series.take(room, MAX_BATCH_BYTES - size_bytes))
+                    taken = call.series.take(room, MAX_BATCH_BYTES - size_bytes)
+                    calls += taken
                     size_bytes += sum(len(follower.command) for follower in taken[1:])
                     room -= len(taken)
 
@@ -487,9 +495,8 @@ class CommandQueue:
         for call, outcome in zip(calls, outcomes, strict=False):
             if (series := call.series) is not None:
                 call.began_s = series.progress_s  # a series times out only if it makes no progress
-                series_outcomes.append(
-                    (series, call, outcome, self._conclude(call, outcome, was_in_doubt))
-                )
+                final = self._conclude(call, outcome, was_in_doubt)
+                series_outcomes.append((series, call, outcome, final))
             elif (final := self._conclude(call, outcome, was_in_doubt)) is not None:
                 answers.append((call.waiter, final))
             elif not call.is_abandoned:
@@ -514,7 +521,8 @@ class CommandQueue:
             if not series.is_being_sent:
                 is_retry = series.end_attempt()
                 if series.is_under_way:
-                    (first := series.waiting[0]).began_s = series.progress_s
+                    first = series.waiting[0]
+                    first.began_s = series.progress_s
                     if is_retry:
                         self._set_aside(self._repeat([first]), [first])
                     else:
@@ -538,7 +546,8 @@ class CommandQueue:
 
         The queue goes on sending other calls meanwhile.
         """
-        self._aside[task := asyncio.create_task(work)] = calls
+        task = asyncio.create_task(work)
+        self._aside[task] = calls
         task.add_done_callback(self._aside.pop)
         return task
 
@@ -567,15 +576,22 @@ class CommandQueue:
         The surplus are the waiting calls that have waited too long, and that the overload leaves no
         room for. Spared calls are neither measured nor shed.
         """
-        if batch.spared and not (ended := [call for call in ended if call not in batch.spared]):
-            return
+        if batch.spared:
+            ended = [call for call in ended if call not in batch.spared]
+            if not ended:
+                return
 
-        batch.left -= len(ended)
-        self._free(size := len(ended))
+        size = len(ended)
+        batch.left -= size
+        self._free(size)
+
         now_s = time.monotonic()
         is_answered = isinstance(outcome, ApplyResult)
-        self._answers += size * is_answered
-        is_late = now_s - ended[0].began_s >= (self._limit_s if is_answered else self._timeout_s)
+        if is_answered:
+            self._answers += size
+
+        limit_s = self._limit_s if is_answered else self._timeout_s
+        is_late = now_s - ended[0].began_s >= limit_s
         if not (is_late or self.overload):
             return
 
@@ -585,10 +601,18 @@ class CommandQueue:
         is_outage = not is_answered and is_late and self.sender.is_outage()
         with self._lock:
             waiting = len(self._waiting) - len(self._spared)
-            counts = size, self._answers - batch.answers, waiting + self._under_way
-            flags = is_answered, is_late and not has_failed, is_outage
-            attempt = Attempt(batch.sent_s, now_s, *counts, *flags)
-            self.overload = overload = after_attempt(self.overload, attempt, self._timeout_s)
+            attempt = Attempt(
+                sent_s=batch.sent_s,
+                ended_s=now_s,
+                size=size,
+                answers=self._answers - batch.answers,
+                pending=waiting + self._under_way,
+                is_answered=is_answered,
+                is_late=is_late and not has_failed,
+                is_outage=is_outage,
+            )
+            overload = after_attempt(self.overload, attempt, self._timeout_s)
+            self.overload = overload
             if overload is None:
                 return
 
@@ -628,7 +652,8 @@ class CommandQueue:
             return failure(PURGED_IN_FLIGHT, "UNKNOWN", is_known=False)
 
         if is_typed_rejection and awaits_deploy(outcome):
-            call.may_have_run, call.failures = False, call.failures + 1
+            call.may_have_run = False
+            call.failures += 1
             spent_s = time.monotonic() - call.began_s + _pause_s(call.failures)
             if spent_s < deploy_wait_s(self._timeout_s):
                 return closed() if self.is_closing else None
@@ -647,8 +672,10 @@ class CommandQueue:
             error = lasting_like(error, unknown_error)
 
         is_unknown = isinstance(error, ClientError) and not error.outcome_known
-        call.may_have_run, call.failures = was_in_doubt or is_unknown, call.failures + 1
+        call.may_have_run = was_in_doubt or is_unknown
+        call.failures += 1
         call.is_spared |= call.may_have_run
+
         if not call.may_have_run:
             self._release_session(call)
             if not isinstance(error, ClientError):  # the reason why the node cannot start
@@ -659,12 +686,12 @@ class CommandQueue:
                 return closed()
         elif not (call.session or call.has_key):  # a repetition could run the command twice
             return error
-        elif isinstance(error, ClientError) and (
-            error.is_lasting or (call.has_key and error.code not in TEMPORARY)
-        ):
-            text = f"the command may or may not have run, and no node can tell: {error}"
-            unknown_error = ClientError(text, code=error.code, outcome_known=False)
-            return as_wrong_call(lasting_like(error, unknown_error))
+        elif isinstance(error, ClientError):
+            is_temporary = error.code in TEMPORARY
+            if error.is_lasting or (call.has_key and not is_temporary):
+                text = f"the command may or may not have run, and no node can tell: {error}"
+                unknown_error = ClientError(text, code=error.code, outcome_known=False)
+                return as_wrong_call(lasting_like(error, unknown_error))
 
         if time.monotonic() < call.began_s + self._timeout_s:
             return None
@@ -713,12 +740,10 @@ class CommandQueue:
             if isinstance(outcome, ApplyResult):
                 self.add_session(int.from_bytes(outcome.value or b"", "big"))
 
-        if error := next(
-            (outcome for outcome in outcomes if isinstance(outcome, BaseException)), None
-        ):
-            if isinstance(error, ProposalOutcomeUnknown) or not getattr(
-                error, "outcome_known", True
-            ):
+        errors = (outcome for outcome in outcomes if isinstance(outcome, BaseException))
+        if error := next(errors, None):
+            is_unknown = not getattr(error, "outcome_known", True)
+            if is_unknown or isinstance(error, ProposalOutcomeUnknown):
                 # An unused session may be open, but no command was sent.
                 raise lasting_like(error, failure(str(error), "UNAVAILABLE")) from error
             raise error
@@ -748,13 +773,14 @@ class CommandQueue:
         attempts may arrive out of order. This method alone is not enough either, because the node
         measures idle time by its own clock.
         """
-        uses = self.session_ids
         oldest_s = time.monotonic() - _OLD_SESSION_S
         for session in self._idle_sessions.copy():
-            if uses.get(session[0], _UNUSED)[1] < oldest_s:
+            session_id, _ = session
+            _, used_s = self.session_ids.get(session_id, _UNUSED)
+            if used_s < oldest_s:
                 with suppress(ValueError):  # another thread has borrowed the session
                     self._idle_sessions.remove(session)
-                    uses.pop(session[0], None)
+                    self.session_ids.pop(session_id, None)
 
     def _sort_sessions(self, calls: list[Call]) -> None:
         """Give the earlier calls of a series the sessions that were used more recently.
@@ -763,7 +789,8 @@ class CommandQueue:
         refuses those of the later commands, and they can all be repeated in order.
         """
         calls = [call for call in calls if call.series]
-        uses, sessions = self.session_ids, [call.session for call in calls if call.session]
+        uses = self.session_ids
+        sessions = [call.session for call in calls if call.session]
         sessions.sort(key=lambda session: uses.get(session[0], _UNUSED), reverse=True)
         for call, session in zip(calls, sessions, strict=True):
             call.session = session
