@@ -187,7 +187,7 @@ class _GuardedCalls(dict):
         return super().pop(call, default)
 
 
-class _StopsWhenIdle(selectors.SelectSelector):
+class _StopsWhenIdle(selectors.DefaultSelector):
     """Stops its event loop where the loop would wait."""
 
     loop = None
