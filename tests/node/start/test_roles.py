@@ -1,0 +1,267 @@
+"""What a start commits, records and runs by itself: for a service, a tool, or on a copy."""
+
+import asyncio
+import shutil
+from datetime import timedelta
+from functools import cache
+
+import pytest
+from node.snapshotting_nodes import published
+from node.watched_wallets import host as host
+from node.watched_wallets import quick_node, source_of, watched
+from support.wallets import crash, rows
+
+from dengine_sm import (
+    Machine,
+    NodeBuilder,
+    NodeConfig,
+    NotRunningError,
+    Survives,
+    after_commit,
+    command,
+    query,
+    task,
+)
+from dengine_sm._base.clock import ManualClock
+from dengine_sm._loader.options import SetOptions
+from dengine_sm.config import NodeSection
+from dengine_sm.node._internal import build_as, core_of
+from dengine_sm.node._role import Role
+from dengine_sm.node._state import noted_options
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+SERVICE = Role()
+TOOL = Role(is_temporary=True)
+COPY = Role(is_copy=True)
+TRIAL = Role(is_trial=True)
+
+sent = []
+
+
+@task
+async def send(text: str) -> None:
+    sent.append(text)
+
+
+class Alarm(Machine):
+    rings: int = 0
+
+    @command
+    def set(self, seconds: int) -> None:
+        self.call_at(self.now + timedelta(seconds=seconds), Alarm.ring)
+
+    @command
+    def ring(self) -> None:
+        self.rings += 1
+
+    @command
+    def post(self, text: str) -> None:
+        after_commit(send, text)
+
+    @query
+    def count(self) -> int:
+        return self.rings
+
+
+@cache
+def alarm_source():
+    return NodeBuilder(NodeConfig()).state_machine(Alarm).source()
+
+
+@pytest.fixture
+def clock():
+    return ManualClock()
+
+
+@pytest.fixture
+def alarm(tmp_path, clock):
+    def alarm(role=SERVICE, **options):
+        config = NodeConfig(NodeSection(data_dir=tmp_path, **options))
+        return build_as(role, NodeBuilder(config).clock(clock), alarm_source())
+
+    sent.clear()
+    return alarm
+
+
+# A `Machine`
+
+
+@pytest.mark.parametrize(("role", "rings"), [(SERVICE, 1), (TOOL, 0), (COPY, 0)])
+async def test_only_a_service_runs_the_overdue_timers_and_the_tasks(alarm, clock, role, rings):
+    async with alarm(run_tasks=False) as node:
+        await node.execute(Alarm.set, 5)
+        await node.execute(Alarm.post, "hello")
+        await asyncio.sleep(1)
+    left_at = node.last_applied
+    assert sent == []
+    clock.advance(10)
+
+    async with alarm(role) as node:
+        assert await node.query(Alarm.count) == rings
+        await asyncio.sleep(1)
+
+        assert sent == ["hello"] * rings
+        assert (node.last_applied == left_at) == (role is not SERVICE)
+
+
+async def test_an_overdue_timer_has_run_when_the_start_returns(alarm, clock, monkeypatch):
+    async def never(*_):
+        await asyncio.Future()
+
+    async with alarm() as node:
+        await node.execute(Alarm.set, 5)
+    clock.advance(10)
+    monkeypatch.setattr("dengine_sm.node._start.steps.run_timer", never)
+
+    async with alarm() as node:
+        assert await node.query(Alarm.count) == 1
+
+
+async def test_a_start_without_timers_commits_nothing(alarm):
+    async with alarm() as node:
+        await node.execute(Alarm.ring)
+    left_at = node.last_applied
+
+    async with alarm() as node:
+        assert node.last_applied == left_at
+
+
+async def test_a_service_runs_a_timer_when_it_is_due(alarm, clock):
+    async with alarm() as node:
+        await node.execute(Alarm.set, 5)
+
+        clock.advance(5)
+        await asyncio.sleep(6)
+
+        assert await node.query(Alarm.count) == 1
+
+
+@pytest.mark.parametrize("role", [TOOL, COPY])
+async def test_a_tool_commits_on_request_but_a_copy_does_not(alarm, role):
+    async with alarm():
+        pass
+
+    async with alarm(role) as node:
+        if role is COPY:
+            with pytest.raises(NotRunningError):
+                await node.execute(Alarm.ring)
+        else:
+            await node.execute(Alarm.ring)
+
+
+# The settings of a machine
+
+
+def with_settings(**members):
+    """Return a wallet whose settings are always due, as the command 7."""
+    return watched(settings_command=lambda _, node: b"7", **members)
+
+
+@pytest.mark.parametrize(
+    ("role", "repeats", "at_start", "later"),
+    [(SERVICE, True, 1, 3), (SERVICE, False, 1, 1), (TOOL, True, 0, 0)],
+)
+async def test_a_service_commits_its_settings_and_may_repeat_them_each_minute(
+    tmp_path, role, repeats, at_start, later
+):
+    async with quick_node(with_settings(repeats_settings=repeats), tmp_path, role) as node:
+        assert len(await rows(node)) == at_start
+
+        await asyncio.sleep(150)
+
+        assert len(await rows(node)) == later
+
+
+# The version of a custom machine
+
+
+@pytest.mark.parametrize(("role", "version"), [(SERVICE, 2), (COPY, 2), (TOOL, 1)])
+async def test_a_tool_leaves_the_version_of_a_local_log(tmp_path, role, version):
+    async with quick_node(watched(1), tmp_path) as node:
+        await node.propose(b"1")
+
+    async with quick_node(watched(2), tmp_path, role) as node:
+        await node.propose(b"2")
+
+        assert (await rows(node))[-1] == [2, f"wallet/{version}"]
+
+
+@pytest.mark.parametrize("role", [TOOL, COPY])
+async def test_neither_a_tool_nor_a_copy_upgrades_a_cluster(host, caplog, role):
+    service = await host("service", watched(1))
+    await service.propose(b"1")
+
+    visitor = await host("visitor", watched(2), role)
+    await visitor.propose(b"2")
+    await service.propose(b"3")
+
+    assert await rows(service) == [[1, "wallet/1"], [2, "wallet/1"], [3, "wallet/1"]]
+    assert service.status().snapshot is None
+    assert "are replayed by 'wallet/2'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("role", "survives", "is_left"),
+    [
+        (SERVICE, Survives.NOTHING, True),
+        (SERVICE, Survives.KILL, False),
+        (COPY, Survives.NOTHING, False),
+        (TOOL, Survives.NOTHING, False),
+    ],
+)
+async def test_only_a_service_in_memory_leaves_a_local_snapshot(tmp_path, role, survives, is_left):
+    async with quick_node(watched(1, survives), tmp_path, role) as node:
+        await node.propose(b"1")
+
+    assert bool(core_of(node).manager.snapshots.list()) == is_left
+
+
+async def test_the_last_host_leaves_a_snapshot_even_of_a_stored_state(host):
+    node = await host("a", watched())
+    last = await node.propose(b"1")
+
+    await node.stop()
+
+    assert await published(await host("b", watched())) == [last.index]
+
+
+async def test_a_host_that_has_replayed_leaves_the_snapshot_to_one_that_has_answered(host):
+    first = await host("first", watched(has_reproducible_snapshots=False))
+    await first.propose(b"1")
+    edited = watched(accepts=lambda *_: False, has_reproducible_snapshots=False)
+
+    await (await host("second", edited, Role(is_service=True))).stop()
+    await crash(first)
+
+    assert await rows(await host("third", watched())) == [[1, "wallet/1"]]
+
+
+# The data directory
+
+
+@pytest.mark.parametrize("role", [SERVICE, TOOL, COPY, TRIAL])
+async def test_only_a_service_compares_and_notes_its_options(tmp_path, caplog, role):
+    def with_options(*names):
+        return source_of(watched(), options=SetOptions("wallet", frozenset(names)))
+
+    async with quick_node(with_options("url"), tmp_path):
+        pass
+
+    async with quick_node(with_options("size"), tmp_path, role):
+        pass
+
+    is_service = role is SERVICE
+    assert noted_options.noted_in(tmp_path).names == {"size" if is_service else "url"}
+    assert ("the last node had set the option url" in caplog.text) == is_service
+
+
+async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_path, caplog):
+    async with quick_node(watched(1, Survives.NOTHING), tmp_path / "original", TOOL) as node:
+        await node.propose(b"1")
+    shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=shutil.ignore_patterns(".*"))
+    edited = watched(1, Survives.NOTHING, accepts=lambda *_: False)
+    role = Role(is_copy=True, original=tmp_path / "original")
+
+    async with quick_node(edited, tmp_path / "copy", role) as node:
+        assert "at position 1 " in node.status().replay_difference

@@ -1,0 +1,261 @@
+"""What a start has checked, cleaned and set when it returns, and how it ends early."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from node.snapshotting_nodes import Prompt
+from node.watched_wallets import host as host
+from node.watched_wallets import quick_node, source_of, watched
+from support.nodes import node_on
+from support.nodes import source_of as backend_of
+from support.polling import until_async
+from support.wallets import crash
+
+from dengine_sm import Node, NodeBuilder, NodeConfig, NotRunningError, Survives
+from dengine_sm._base.clock import ManualClock, SystemClock
+from dengine_sm.config import BackupSection, LogSection, NodeSection
+from dengine_sm.errors import (
+    DataLossError,
+    DEngineError,
+    StorageError,
+)
+from dengine_sm.kv import Put, encode_command
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._internal import build_as, core_of, machine_of
+from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._state.data_directory import DataDirectory
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+CACHE = "cache-" + "0" * 20
+
+
+def node_at_url(tmp_path, name, machine, *, role=DEFAULT_ROLE, event=None):
+    """Return a node of the shared log, configured as if it had been found by a URL."""
+    config = NodeConfig(NodeSection(data_dir=tmp_path / name), log=LogSection(url="virtual://log"))
+    log = SharedLog(tmp_path / name / "log", Prompt(tmp_path / "log"))
+    return Node(source_of(machine), log, config, SystemClock(), shutdown_event=event, _role=role)
+
+
+# Starting and ending
+
+
+async def test_a_second_start_leaves_a_running_node_as_it_is(tmp_path):
+    async with quick_node(watched(), tmp_path) as node:
+        machine = machine_of(node)
+
+        await node.start()
+
+        assert machine.running == [machine_of(node)] == [machine]
+        assert (await node.propose(b"1")).succeeded
+
+
+async def test_a_node_stops_when_its_shutdown_event_is_set(tmp_path):
+    event = asyncio.Event()
+    async with node_at_url(tmp_path, "a", watched(), event=event) as node:
+        await asyncio.sleep(1)
+        await node.propose(b"1")
+
+        event.set()
+
+        await core_of(node).stopped.wait()
+        assert core_of(node).failure is None
+
+
+@pytest.fixture
+def with_start_timeout(monkeypatch):
+    monkeypatch.setattr("dengine_sm.node._start.steps.start_timeout_of", lambda _: 600)
+
+
+@pytest.mark.usefixtures("with_start_timeout")
+async def test_a_shutdown_ends_the_wait_for_a_log_with_a_start_timeout(tmp_path):
+    event = asyncio.Event()
+    node = node_at_url(tmp_path, "a", watched(), event=event)
+    core_of(node).log.store.is_cut = True
+    starting = asyncio.create_task(node.start())
+    await asyncio.sleep(1)
+    assert not starting.done()
+
+    event.set()
+
+    with pytest.raises(NotRunningError, match="shut down while it waited"):
+        await starting
+
+
+@pytest.mark.usefixtures("with_start_timeout")
+async def test_a_timeout_of_the_log_is_not_taken_for_a_shutdown(tmp_path):
+    async def time_out(*_, **__):
+        raise TimeoutError
+
+    node = node_at_url(tmp_path, "a", watched(), event=asyncio.Event())
+    core_of(node).log.open = time_out
+
+    with pytest.raises(TimeoutError):
+        await node.start()
+
+
+async def test_a_shutdown_lets_any_other_log_open_first(tmp_path):
+    event = asyncio.Event()
+    event.set()
+
+    async with node_at_url(tmp_path, "a", watched(), event=event) as node:
+        await core_of(node).stopped.wait()
+
+    assert core_of(node).failure is None
+
+
+async def test_a_failed_start_hides_secrets_and_releases_the_directory(tmp_path):
+    def fail(_):
+        raise StorageError("no login with hunter2")
+
+    source = source_of(watched(on_start=fail), mask=lambda text: text.replace("hunter2", "***"))
+    node = quick_node(source, tmp_path)
+
+    with pytest.raises(StorageError, match=r"no login with \*\*\*") as caught:
+        await node.start()
+
+    assert core_of(node).failure is caught.value
+    async with quick_node(watched(), tmp_path):
+        pass
+
+
+# The data directory
+
+
+async def test_a_required_directory_names_the_backup_to_restore(tmp_path):
+    section = NodeSection(data_dir=tmp_path / "data", require_data=True)
+    config = NodeConfig(section, backup=BackupSection(str(tmp_path / "vault")))
+    node = build_as(Role(), NodeBuilder(config), source_of(watched()))
+
+    with pytest.raises(DataLossError, match=r"If the disk is lost.*vault"):
+        await node.start()
+
+
+async def test_the_role_is_told_of_the_lock_before_the_log_opens(tmp_path):
+    def on_locked():
+        with pytest.raises(StorageError):
+            DataDirectory(tmp_path).open(False)
+        files.extend(path.name for path in tmp_path.iterdir())
+
+    files = []
+
+    async with quick_node(watched(), tmp_path, Role(on_locked=on_locked)):
+        assert files == ["LOCK"]
+
+
+async def test_a_start_finds_the_newest_snapshot_and_deletes_unfinished_ones(tmp_path):
+    async with quick_node(watched(), tmp_path) as node:
+        await node.propose(b"1")
+        taken = await node.take_snapshot()
+    unfinished = tmp_path / "snapshots" / "taken.new"
+    unfinished.mkdir()
+
+    async with quick_node(watched(), tmp_path) as node:
+        assert node.status().snapshot.last_included == taken.last_included
+        assert not unfinished.exists()
+
+
+@pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+async def test_only_a_load_gives_an_estimate_of_what_a_snapshot_costs(
+    tmp_path, virtual_time, survives
+):
+    async with quick_node(watched(1, survives), tmp_path) as node:
+        await node.propose(b"1")
+    slow = watched(1, survives, on_start=lambda _: virtual_time.sleep(2))
+
+    async with quick_node(slow, tmp_path) as node:
+        assert (core_of(node).snapshotter.cost_s >= 2) == (survives is Survives.NOTHING)
+
+
+async def test_the_folder_of_the_caches_is_made_private(tmp_path):
+    (tmp_path / "caches").mkdir()
+    (tmp_path / "caches").chmod(0o755)
+
+    async with node_at_url(tmp_path, f"caches/{CACHE}", watched()):
+        assert (tmp_path / "caches").stat().st_mode & 0o777 == 0o700
+
+
+async def test_the_time_of_a_stored_state_does_not_go_back_with_the_clock(tmp_path):
+    async with node_on(tmp_path / "old", "journal", clock=ManualClock(2 * 10**12)) as node:
+        await node.propose(encode_command(Put(b"key", b"value")))
+        times = core_of(node).progress.times
+
+    async with node_on(tmp_path / "old", "journal", clock=ManualClock(10**12)) as node:
+        assert core_of(node).progress.times == times
+
+
+# The log
+
+
+async def test_each_directory_keeps_a_cluster_id_of_its_own(tmp_path):
+    ids = []
+    for name in "aab":
+        async with quick_node(watched(), tmp_path / name) as node:
+            ids.append(core_of(node).cluster_id)
+
+    assert ids[0] == ids[1] != ids[2]
+
+
+async def test_the_hosts_of_a_log_have_its_cluster_id(host):
+    nodes = [await host(name, watched()) for name in "ab"]
+
+    assert {core_of(node).cluster_id for node in nodes} == {core_of(nodes[0]).log.cluster_id}
+
+
+async def test_a_start_returns_only_when_the_node_has_caught_up(host):
+    first = await host("a", backend_of("memory"))
+    for _ in range(3):
+        last = await first.propose(encode_command(Put(b"key", b"value")))
+
+    joined = await host("b", backend_of("memory"))
+
+    assert joined.last_applied.index >= last.index
+
+
+async def test_a_state_that_is_ahead_of_a_shared_log_is_refused(host, tmp_path):
+    node = await host("a", watched())
+    await node.propose(b"1")
+    machine = machine_of(node)
+    machine.store([machine.state[0], 2, machine.state[2]])
+    await crash(node)
+
+    with pytest.raises(DataLossError, match="its servers have lost committed entries"):
+        await host("a", watched())
+
+
+async def test_a_process_refuses_another_log_than_the_one_that_it_knows(tmp_path):
+    node = node_at_url(tmp_path, CACHE, watched(), role=Role(known_log="an earlier log"))
+
+    with pytest.raises(DataLossError, match="deleted or replaced"):
+        await node.start()
+
+
+@pytest.mark.parametrize("is_temporary", [False, True])
+async def test_a_service_at_a_url_names_its_format_in_the_log(tmp_path, caplog, is_temporary):
+    role = Role(is_temporary=is_temporary)
+
+    async with node_at_url(tmp_path, "a", backend_of("memory"), role=role) as node:
+        await core_of(node).log.read_barrier()
+
+        assert core_of(node).log.named_version() == (None if is_temporary else "kv/3")
+        assert "the store is a new, empty log" in caplog.text
+
+
+async def test_a_log_with_entries_is_not_reported_as_new(host, tmp_path, caplog):
+    await (await host("a", watched())).propose(b"1")
+
+    async with node_at_url(tmp_path, "b", watched()):
+        assert "new, empty log" not in caplog.text
+
+
+async def test_hosts_with_reproducible_snapshots_compare_them(host):
+    first = await host("a", watched())
+    await host("b", watched())
+    await first.propose(b"1")
+    machine_of(first).state[2].append([5, "from nowhere"])
+
+    with suppress(DEngineError):
+        await first.take_snapshot()
+
+    await until_async(lambda: core_of(first).log.divergence)

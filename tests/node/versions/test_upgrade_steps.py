@@ -1,0 +1,312 @@
+"""What an upgrade appends, which snapshots it takes or loads, and what the old hosts do."""
+
+import asyncio
+from contextlib import aclosing, suppress
+
+import pytest
+from node.snapshotting_nodes import Prompt, published
+from node.watched_wallets import host as host
+from node.watched_wallets import quick_node, source_of, watched
+from support.wallets import Wallet, crash, rows, total
+
+from dengine_sm import (
+    Node,
+    NodeConfig,
+    NotRunningError,
+    ProposalOutcomeUnknown,
+    SnapshotError,
+    Survives,
+)
+from dengine_sm._base.clock import SystemClock
+from dengine_sm.config import NodeSection
+from dengine_sm.errors import CommitLogError, UpgradeRequiredError
+from dengine_sm.log._version_entries import Change, change_in, first_change
+from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._internal import core_of, machine_of
+from dengine_sm.node._role import Role
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+SERVICE = Role()
+TOOL = Role(is_temporary=True)
+
+
+def in_memory(version, **members):
+    return watched(version, Survives.NOTHING, **members)
+
+
+async def fail_to_save(*_):
+    raise SnapshotError("no room")
+
+
+def unloadable(version):
+    def load(self, path):
+        raise KeyError("currency")
+
+    return in_memory(version, load=load)
+
+
+def snapshot_of(node):
+    snapshot = node.status().snapshot
+    return snapshot and (snapshot.format, snapshot.last_included.index)
+
+
+async def live(machine, path, *commands):
+    """Run a node on the embedded log, and end it without a final snapshot."""
+    async with quick_node(machine, path) as node:
+        for command in commands:
+            await node.propose(command)
+        await crash(node)
+
+
+# The embedded log
+
+
+async def test_an_upgrade_appends_one_entry_and_a_restart_none(tmp_path):
+    await live(watched(1), tmp_path, b"1")
+
+    for _ in range(2):
+        async with quick_node(watched(2), tmp_path) as node:
+            assert node.last_applied.index == 2
+            assert snapshot_of(node) == ("wallet/2", 2)
+
+
+@pytest.mark.parametrize("has_old_snapshot", [False, True])
+async def test_the_next_start_takes_the_missing_snapshot_at_a_new_entry(tmp_path, has_old_snapshot):
+    async with quick_node(watched(1), tmp_path) as node:
+        await node.propose(b"1")
+        if has_old_snapshot:
+            await node.take_snapshot()
+    await live(watched(2, generate_snapshot_data=fail_to_save), tmp_path)
+
+    async with quick_node(watched(2), tmp_path) as node:
+        assert snapshot_of(node) == ("wallet/2", 3)
+
+
+@pytest.mark.parametrize(("version", "commands"), [(1, [b"1"]), (2, [])])
+async def test_a_log_that_was_never_upgraded_needs_no_snapshot(tmp_path, version, commands):
+    await live(watched(version), tmp_path, *commands)
+
+    async with quick_node(watched(version), tmp_path) as node:
+        assert node.last_applied.index == len(commands)
+        assert snapshot_of(node) is None
+
+
+@pytest.mark.parametrize("is_last", [True, False])
+async def test_a_snapshot_that_did_not_load_is_followed_by_an_entry(tmp_path, is_last):
+    async with quick_node(in_memory(1), tmp_path) as node:
+        await node.propose(b"1")
+        await node.take_snapshot()
+        if not is_last:
+            await node.propose(b"1")
+        await crash(node)
+
+    async with quick_node(unloadable(1), tmp_path) as node:
+        assert node.last_applied.index == 2
+        await crash(node)
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_version_entry_with_an_unknown_outcome_ends_up_in_the_log_once(
+    tmp_path, monkeypatch, is_committed
+):
+    async def lose_answer(proposer, command):
+        monkeypatch.setattr(Proposer, "propose", propose)
+        if is_committed:
+            proposals.append(asyncio.ensure_future(proposer.propose(command)))
+            await asyncio.sleep(0)
+        raise ProposalOutcomeUnknown("no answer")
+
+    proposals = []
+    propose = Proposer.propose
+    await live(watched(1), tmp_path, b"1")
+    monkeypatch.setattr(Proposer, "propose", lose_answer)
+
+    async with quick_node(watched(2), tmp_path) as node:
+        await asyncio.gather(*proposals)
+        changes = await changes_in(node)
+
+    assert changes == [("wallet/1", "wallet/2")]
+
+
+async def changes_in(node):
+    changes = []
+    async with aclosing(core_of(node).log.follow(1)) as items:
+        async for item in items:
+            changes += [change[:2] for change in map(change_in, item.entries.payloads) if change]
+            if item.entries.last_id == node.last_applied:
+                break
+    return changes
+
+
+# A shared log
+
+
+async def old_host(host, name="old", machine=None, role=SERVICE):
+    """Start a host of version 1, and commit an amount that a replay by version 2 would reject."""
+    node = await host(name, machine or in_memory(1), role)
+    await node.propose(b"5000")
+    return node
+
+
+async def test_the_new_version_continues_from_the_last_state_of_the_old_one(host):
+    async def write():
+        with suppress(NotRunningError, ProposalOutcomeUnknown):
+            while True:
+                acknowledged.append(await old.propose(b"5000"))
+                await asyncio.sleep(0.02)
+
+    old = await old_host(host)
+    acknowledged = []
+
+    new, _ = await asyncio.gather(host("new", in_memory(2)), write())
+
+    assert await total(new) == 5000 + 5000 * len(acknowledged)
+    assert isinstance(core_of(old).failure, UpgradeRequiredError)
+    assert list((await core_of(new).log.version_entries()).values()) == [
+        Change("wallet/1", "wallet/2")
+    ]
+
+
+async def test_a_second_upgrade_also_replays_nothing(host):
+    await old_host(host)
+    second = await host("second", in_memory(2, accepts=lambda *_: True))
+    await second.propose(b"5000")
+
+    assert await total(await host("third", in_memory(3))) == 10_000
+
+
+@pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+async def test_a_failed_load_leaves_the_log_and_the_directory_to_the_old_version(host, survives):
+    old = await old_host(host)
+
+    with pytest.raises(KeyError, match="currency"):
+        await host("new", watched(2, survives, load=unloadable(2).load))
+
+    await old.propose(b"1")
+    assert await total(await host("new", watched(1, survives))) == 5001
+
+
+async def test_without_live_hosts_the_replay_precedes_the_version_entry(host):
+    def accepts(*_):
+        raise KeyError("currency")
+
+    await crash(await old_host(host))
+
+    with pytest.raises(KeyError, match="currency"):
+        await host("new", in_memory(2, accepts=accepts))
+
+    assert await total(await host("new", in_memory(1))) == 5000
+
+
+async def test_a_host_that_has_replayed_gives_its_state_to_the_others(host):
+    await crash(await old_host(host, machine=watched(1)))
+
+    replaying = await host("new", watched(2))
+    stored = await host("old", watched(2))
+
+    assert await rows(replaying) == await rows(stored) == []
+
+
+async def test_a_host_with_the_whole_old_state_keeps_it_without_another_load(host):
+    await old_host(host, machine=watched(1))
+    stopped = await host("stopped", watched(1))
+    await crash(stopped)
+
+    upgraded = await host("stopped", watched(2))
+
+    assert await total(upgraded) == 5000
+    assert machine_of(upgraded).directory.name == "state-1"
+
+
+async def test_a_temporary_node_hands_over_if_it_is_the_only_one(host):
+    await crash(await host("service", in_memory(1)))
+    await old_host(host, role=TOOL)
+
+    new = await host("new", in_memory(2))
+
+    assert await total(new) == 5000
+
+
+async def test_a_temporary_node_leaves_the_handover_to_a_host(host):
+    await old_host(host)
+    tool = await host("tool", in_memory(1), TOOL)
+
+    await host("new", in_memory(2))
+    await core_of(tool).stopped.wait()
+
+    assert core_of(tool).manager.snapshots.list() == []
+
+
+async def test_an_old_host_refuses_commands_while_it_saves_its_last_state(host):
+    async def save(self, *arguments):
+        if await core_of(old).log.version_entries():
+            is_saving.set()
+            await may_finish.wait()
+        return await Wallet.generate_snapshot_data(self, *arguments)
+
+    is_saving = asyncio.Event()
+    may_finish = asyncio.Event()
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
+    await crash(await host("new", watched(1)))
+    starting = asyncio.create_task(host("new", watched(2)))
+    await is_saving.wait()
+    await asyncio.sleep(1)
+
+    with pytest.raises(NotRunningError, match="needs the upgrade"):
+        await old.propose(b"1")
+    with pytest.raises(NotRunningError, match="needs the upgrade"):
+        await core_of(old).progress.wait_applied(99)
+
+    may_finish.set()
+    assert await total(await starting) == 5000
+
+
+async def test_a_refused_version_entry_fails_the_start(host, monkeypatch):
+    async def append(log, batch):
+        if first_change(batch.commands) and not refused:
+            refused.append(batch)
+            batch.fail(CommitLogError("the store is full"))
+        else:
+            await real_append(log, batch)
+
+    refused = []
+    real_append = SharedLog.append
+    monkeypatch.setattr(SharedLog, "append", append)
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+
+    with pytest.raises(CommitLogError, match="the store is full"):
+        await host("new", in_memory(2))
+
+    assert (await old.propose(b"1")).succeeded
+
+
+async def test_a_version_with_the_same_commands_stops_no_host(host):
+    old = await old_host(host)
+
+    new = await host("new", in_memory(2, same_commands_as=["wallet/1"]))
+
+    assert (await old.propose(b"1")).succeeded
+    assert await core_of(new).log.version_entries() == {}
+
+
+async def test_another_machine_records_no_version(host, tmp_path, caplog):
+    old = await old_host(host)
+    log = SharedLog(tmp_path / "other" / "log", Prompt(tmp_path / "log"))
+    config = NodeConfig(NodeSection(data_dir=tmp_path / "other"))
+    other = Node(source_of(in_memory(1, snapshot_format="purse/1")), log, config, SystemClock())
+
+    async with other:
+        assert (await other.propose(b"1")).succeeded
+
+    assert "begun by another state machine" in caplog.text
+    assert (await old.propose(b"1")).succeeded
+    assert await published(old) == []
+
+
+async def test_an_older_version_does_not_join_a_log_without_entries(host):
+    await host("new", in_memory(2))
+
+    with pytest.raises(UpgradeRequiredError):
+        await host("old", in_memory(1))
