@@ -23,7 +23,7 @@ FULL_BATCH_S = 0.15
 """A command or timer that takes this long ends its batch."""
 
 runs = []
-"""The text of each `write` that has begun, whether it was committed or not."""
+"""The text of each `write` that has begun, whether it was committed or not, and each `spin`."""
 
 
 class Journal(Machine):
@@ -32,6 +32,7 @@ class Journal(Machine):
     @command
     def write(self, text: str, seconds: float = 0.0) -> int:
         runs.append(text)
+        assert text != "crash"
         world.sleep(seconds)
         self.lines.append(text)
         return len(self.lines)
@@ -40,6 +41,11 @@ class Journal(Machine):
     def write_later(self, texts: list[str], seconds: float = 0.0) -> None:
         for text in texts:
             self.call_later(DELAY, Journal.write, text, seconds)
+
+    @command
+    def spin(self) -> None:
+        runs.append("spin")
+        self.call_later(timedelta(), Journal.spin)
 
     @command
     def pad(self, size: int) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import groupby
 
 import pytest
-from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, runs
+from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, lose_answer, runs
 from support.applications import program
+from support.polling import until_async
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
-from dengine_sm import NotRunningError
+from dengine_sm import NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.application._runtime import write_lease
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -181,3 +183,53 @@ async def test_a_node_that_lacks_a_timers_command_waits_briefly_for_a_node_that_
 
         assert await call == rung
         assert log.kinds.count("end") == 1
+
+
+async def test_a_crashed_timer_is_logged_once_it_may_have_committed(log, caplog):
+    def reports():
+        return caplog.text.count("the scheduled command write failed")
+
+    async def check_and_overtake(_batch):
+        counts.append(reports())
+        await log.rival_commits()
+
+    counts = []
+    await log.schedule_due(["crash"])
+    log.before["effect"] = [check_and_overtake, check_and_overtake]
+
+    assert await log.write("a") == 1
+    assert [*counts, reports()] == [0, 0, 1]
+
+
+async def test_a_crashed_timer_is_logged_if_the_outcome_of_its_effect_is_unknown(log, caplog):
+    await log.schedule_due(["crash"])
+    log.before["effect"] = [lose_answer]
+
+    with pytest.raises(ProposalOutcomeUnknown):
+        await log.write("a")
+
+    assert "the scheduled command write failed" in caplog.text
+
+
+async def test_a_slow_timer_that_ends_within_the_time_of_a_lease_commits(log):
+    await log.schedule_due(["slow"], write_lease.LONGEST_S - 1)
+
+    assert await log.write("a") == 2
+    assert await parked_timers(log.node) == []
+
+
+async def test_queued_commands_share_the_wait_for_an_endless_chain_of_timers(log):
+    await log.node._core.end_jobs(0)
+    await log.node.execute(Journal.spin)
+    runs.clear()
+
+    first = [log.write(text, FULL_BATCH_S) for text in "abc"]
+    await until_async(lambda: "a" in runs)
+    await asyncio.gather(*first, log.write("late"))
+    await log.write("next")
+
+    assert [text for text, _ in groupby(runs)] == [
+        *("spin", "a", "b", "c"),
+        *("spin", "late"),
+        *("spin", "next"),
+    ]
