@@ -184,8 +184,8 @@ def overtake(
     directory = case.trial.directory()
     delay = Delay(_STALLED_S * (5 if is_heavy else 1))
     driver.note(f"generate_snapshot_data(at {driver.last_applied()}) begins")
-    awaited = "the next chunks and a flush" if is_heavy else "the next chunk"
-    driver.note(f"  its remaining work waits for {awaited}")
+    later_calls = "the next chunks and a flush" if is_heavy else "the next chunk"
+    driver.note(f"  its remaining work waits for {later_calls}")
     case.note_log(chunks)
     blocks = [*map(driver.with_format, chunks)]
     try:
