@@ -185,3 +185,17 @@ async def test_a_stopping_node_appends_its_withdrawal(log):
     await log.node.stop()
 
     assert log.kinds == ["effect"]
+
+
+async def test_maintenance_that_changes_nothing_commits_only_if_it_has_taken_the_lease(log):
+    commit_maintenance = log.node._core.committer.evaluator._commit_maintenance
+    await commit_maintenance(lambda evaluation: None)
+    assert log.kinds == []
+
+    await log.rival_queues()
+    committing = asyncio.ensure_future(commit_maintenance(lambda evaluation: None))
+    await until_async(lambda: len(log.progress.turns) == 2)
+    await log.rival_commits()
+    await committing
+
+    assert log.kinds == ["wait", "effect"]

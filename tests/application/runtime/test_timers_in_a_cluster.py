@@ -233,3 +233,18 @@ async def test_queued_commands_share_the_wait_for_an_endless_chain_of_timers(log
         *("spin", "late"),
         *("spin", "next"),
     ]
+
+
+async def test_a_batch_that_needs_the_lease_for_a_timer_is_not_regrouped_after_a_loss(log):
+    late_calls = []
+
+    async def call_and_overtake(_batch):
+        late_calls.append(log.write("late"))
+        await log.rival_commits()
+
+    await log.schedule_due(["timer"])
+    log.before["effect"] = [call_and_overtake]
+
+    assert await log.write("a") == 2
+    assert await log.lines() == ["timer", "a"]
+    assert await late_calls[0] == 3
