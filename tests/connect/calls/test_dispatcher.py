@@ -12,9 +12,11 @@ from support.polling import until
 
 from dengine_sm import ClientError
 from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
+from dengine_sm._connect.calls import command_queue, unreachable_log
 from dengine_sm._connect.calls import dispatcher as dispatcher_module
 from dengine_sm._connect.calls.command_socket import SocketPool
 from dengine_sm._connect.calls.router import FINISH_S
+from dengine_sm._connect.calls.series_caller import SeriesCaller
 
 
 @pytest.fixture(params=["blocking", "async"])
@@ -88,6 +90,104 @@ async def test_a_call_that_is_cancelled_in_the_queue_is_never_sent(dispatcher, b
     await asyncio.wait([cancelled])
 
     assert await busy.release() == [b"slow", b"later"]
+
+
+@pytest.fixture
+def worker(dispatcher):
+    """The state of a worker that has found the primary worker."""
+    own = SimpleNamespace(primary="its code", is_starting=False)
+    dispatcher.worker = SimpleNamespace(
+        own=own, has_looked=asyncio.Event(), is_start_interrupted=False
+    )
+    dispatcher.worker.has_looked.set()
+    yield dispatcher.worker
+
+    dispatcher.worker = None
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "answer"),
+    [
+        ("none", b"directly"),
+        ("no primary worker", b"queued"),
+        ("a task", b"queued"),
+        ("other code", b"queued"),
+        ("a batch to join", b"queued"),
+        ("a batch, but further sockets", b"directly"),
+    ],
+)
+def test_a_blocking_call_skips_the_queue_only_if_nothing_speaks_against_it(
+    dispatcher, node, worker, monkeypatch, obstacle, answer
+):
+    monkeypatch.setattr(command_queue, "send_batch", lambda *_: [applied(b"directly")])
+    monkeypatch.setattr(command_queue.CommandQueue, "is_idle", "batch" not in obstacle)
+    dispatcher._command_socket = SocketPool("socket", TIMEOUT_S, 1)
+    node.may_send_directly = lambda primary: obstacle != "other code"
+    if obstacle == "no primary worker":
+        worker.own.primary = None
+    if obstacle == "a batch, but further sockets":
+        node.direct_sockets = 2
+    call = PlainCall(b"queued")
+    call.has_key = True
+    call.is_task = obstacle == "a task"
+
+    result = dispatcher.execute(call)
+    monkeypatch.undo()  # a close waits until the queue is idle
+
+    assert result.value == answer
+    assert node.received == ([] if answer == b"directly" else [b"queued"])
+    assert not dispatcher._command_socket.is_in_use
+
+
+def test_the_error_of_a_call_says_why_the_log_is_out_of_reach(dispatcher, tmp_path, monkeypatch):
+    monkeypatch.setattr(unreachable_log, "noted_cause", lambda _: "the log: no route")
+    dispatcher._directory = SimpleNamespace(has_own_log=False, path=tmp_path)
+    error = ClientError("no result", code="DEADLINE_EXCEEDED")
+
+    assert str(dispatcher.for_caller(error)) == "no result; the log: no route"
+    assert str(error) == "no result"
+
+    dispatcher.note_failure(error)
+    assert str(error) == "no result; the log: no route"
+
+
+def run_command(dispatcher):
+    dispatcher.execute(PlainCall(b"add"))
+
+
+def run_async_command(dispatcher):
+    asyncio.run(dispatcher.execute_async(PlainCall(b"add")))
+
+
+def run_series(dispatcher):
+    SeriesCaller(dispatcher, PlainCall, id).run([b"add"], False)
+
+
+@pytest.mark.parametrize(
+    ("call", "error"),
+    [
+        (run_command, KeyboardInterrupt),
+        (run_async_command, asyncio.CancelledError),
+        (run_series, KeyboardInterrupt),
+    ],
+)
+@pytest.mark.parametrize("stage", ["looking", "starting", "running"])
+def test_an_interruption_during_the_start_lets_a_close_abandon_that_start(
+    dispatcher, worker, monkeypatch, call, error, stage
+):
+    def interrupt(*_):
+        raise error
+
+    monkeypatch.setattr(dispatcher.router.queue, "add", interrupt)
+    monkeypatch.setattr(dispatcher.router.queue, "add_to", interrupt)
+    worker.own.is_starting = stage == "starting"
+    if stage == "looking":
+        worker.has_looked.clear()
+
+    with pytest.raises(error):
+        call(dispatcher)
+
+    assert worker.is_start_interrupted == (stage != "running")
 
 
 # Closing

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from connect.calls.scripted_dispatcher import applied
+from support.polling import until_async
 
 from dengine_sm import ApplyResult, ClientError, DEngineError, Outcome
 from dengine_sm._base.codec import decode
@@ -237,6 +238,18 @@ async def test_a_socket_carries_no_other_batch_until_all_its_outcomes_are_taken(
     third = await sender.hand_over(None, [b"d"])
     assert described(await third.further()) == [b"d"]
     assert len(connections) == 2
+
+    sender.disconnect()
+    await until_async(lambda: not connections, interval_s=0.001)
+
+
+async def test_a_socket_that_has_lost_its_batch_is_closed(sender, connections):
+    handed = await sender.hand_over(None, [b"a"])
+    [transport] = connections
+    transport.get_protocol().commands.clear()
+
+    assert await handed.further() == []
+    await until_async(lambda: not connections, interval_s=0.001)
 
 
 async def test_a_batch_is_not_handed_over_if_no_primary_worker_listens(sender, tmp_path):

@@ -179,6 +179,16 @@ def test_a_batch_of_a_closing_connection_sends_nothing(run, node, dispatcher):
     assert node.received == []
 
 
+def test_a_call_that_is_left_behind_no_longer_holds_back_the_outcome_of_its_task(dispatcher):
+    call = PlainCall(b"add")
+    call.sending = {call}
+    dispatcher.router.queue.is_closing = True
+
+    failure_of(SeriesCaller(dispatcher, lambda _: call, value_of).run, [b"add"])
+
+    assert not call.sending
+
+
 def test_a_blocking_batch_that_times_out_sends_no_more(dispatcher, node, monkeypatch):
     def items():
         yield b"sent"

@@ -7,9 +7,20 @@ from contextlib import ExitStack
 import pytest
 from connect.variants import connecting as connecting
 
-from dengine_sm import ClientError, DeployPending, Machine, command, connect, query
+from dengine_sm import (
+    ApplyResult,
+    ClientError,
+    DeployPending,
+    Machine,
+    Outcome,
+    command,
+    connect,
+    query,
+)
+from dengine_sm._base.codec import encode
 from dengine_sm.application._hosted.connect import connection as connection_module
-from dengine_sm.application.failures import _MigrationPending
+from dengine_sm.application._hosted.connect.router import MachineRouter
+from dengine_sm.application.failures import SchemaError, _MigrationPending
 
 ERRORS = []
 """What the next runs of the query raise."""
@@ -127,6 +138,43 @@ def test_a_watch_yields_each_new_result_until_its_connection_is_closed(service, 
     finished(reader.close())
     with pytest.raises(ClientError, match="closed"):
         finished(next_of(watch))
+
+
+def test_a_forwarded_watch_pauses_in_an_outage_and_then_begins_again(
+    new_reader, finished, monkeypatch
+):
+    async def watch_on_node(*_):
+        for total in totals.pop(0):
+            yield ApplyResult(0, Outcome.APPLIED, encode([Tally.version, total]))
+        raise ClientError("no server", code="UNAVAILABLE")
+
+    async def pause_watch(_):
+        pauses.append(len(totals))
+
+    totals = [[1, 1], [], [1, 2]]
+    pauses = []
+    monkeypatch.setattr(MachineRouter, "watch", watch_on_node)
+    monkeypatch.setattr(MachineRouter, "pause_watch", pause_watch)
+    watch = new_reader(local_queries=False).watch(Tally.tens)
+
+    assert [finished(next_of(watch)) for _ in range(2)] == [1, 2]
+    assert pauses == [2, 1]
+    finished(watch.aclose() if inspect.isasyncgen(watch) else watch.close())
+
+
+def test_opening_a_connection_shows_that_its_newer_code_cannot_read_the_state(
+    service, connecting, finished, tmp_path
+):
+    class Edited(Machine, needs_serve=True, data_name="Tally"):
+        total: bytes = b""
+
+    service.execute(Tally.add, 1)
+    reader = connecting(Edited, tmp_path)
+    try:
+        with pytest.raises(SchemaError, match="total"):
+            finished(reader.open())
+    finally:
+        finished(reader.close())
 
 
 @pytest.fixture

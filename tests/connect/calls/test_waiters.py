@@ -23,7 +23,7 @@ async def test_each_waiter_gets_its_own_first_outcome():
     outcomes = [(cancelled, 0), (first, 1), (blocking, 2), (first, 3), (second, 4)]
     await asyncio.to_thread(tell, outcomes)
 
-    assert [first.result(), blocking.get_nowait(), second.result()] == [1, 2, 4]
+    assert [await first, blocking.get_nowait(), await second] == [1, 2, 4]
 
 
 async def test_a_closed_event_loop_keeps_no_other_waiter_from_its_outcome():
