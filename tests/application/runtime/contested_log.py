@@ -43,9 +43,10 @@ class Journal(Machine):
             self.call_later(DELAY, Journal.write, text, seconds)
 
     @command
-    def spin(self) -> None:
+    def spin(self, seconds: float = 0.0) -> None:
         runs.append("spin")
-        self.call_later(timedelta(), Journal.spin)
+        world.sleep(seconds)
+        self.call_later(timedelta(), Journal.spin, seconds)
 
     @command
     def pad(self, size: int) -> None:

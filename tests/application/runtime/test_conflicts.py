@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, lose_answer, runs
+from support.applications import application_of, program
 from support.polling import until_async
 from support.virtual_time import VirtualStore
 
@@ -199,3 +200,59 @@ async def test_maintenance_that_changes_nothing_commits_only_if_it_has_taken_the
     await committing
 
     assert log.kinds == ["wait", "effect"]
+
+
+async def test_a_temporary_node_never_queues_for_a_turn_in_advance(log):
+    temporary = await log.cluster.start(Journal, is_temporary=True)
+    await temporary.execute(Journal.write, "a")
+    await log.rival_commits()
+    await temporary.query(Journal.read)
+
+    await temporary.execute(Journal.write, "b")
+
+    assert application_of(temporary).state.progress.turns == ()
+
+
+async def test_a_request_of_the_node_itself_commits_once_in_a_cluster(log):
+    result = await log.node._core.commit_own(b"")
+
+    assert result.succeeded
+    assert log.kinds == ["effect"]
+
+
+async def test_a_command_and_a_timer_that_run_twice_are_counted_once(log):
+    await log.schedule_due(["timer"])
+    log.before["effect"] = [log.rival_commits]
+
+    await log.write("a")
+
+    assert runs == ["timer", "a"] * 2
+    metrics = application_of(log.node).state.metrics.series()
+    counted = [series for series in metrics if series.name == "write"]
+    assert [(series.kind, sum(series.counts)) for series in counted] == [
+        ("timer", 1),
+        ("command", 1),
+    ]
+    assert all(series.sum_s < 1 for series in counted)
+
+
+SHELF = """
+    class Shelf(Machine):
+        books: int = 0
+"""
+POSTERS = """
+        posters: int = 0
+
+        @command
+        def hang(self) -> int:
+            self.posters += 1
+            return self.posters
+"""
+
+
+async def test_a_command_that_needs_a_new_field_deploys_it_and_commits_once(tmp_path):
+    new = program(SHELF + POSTERS).Shelf
+    async with contested(tmp_path, program(SHELF).Shelf) as log:
+        node = await log.cluster.start(new)
+
+        assert [await node.execute(new.hang) for _ in range(2)] == [1, 2]

@@ -7,12 +7,13 @@ from itertools import groupby
 
 import pytest
 from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, lose_answer, runs
-from support.applications import program
+from support.applications import application_of, program
 from support.polling import until_async
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown
+from dengine_sm._base.job_crashes import JOB_CRASHES, JobCrashes
 from dengine_sm.application._runtime import write_lease
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -183,6 +184,7 @@ async def test_a_node_that_lacks_a_timers_command_waits_briefly_for_a_node_that_
 
         assert await call == rung
         assert log.kinds.count("end") == 1
+        assert bool(application_of(log.node).state.waiting_timers) != other_runs_it
 
 
 async def test_a_crashed_timer_is_logged_once_it_may_have_committed(log, caplog):
@@ -248,3 +250,35 @@ async def test_a_batch_that_needs_the_lease_for_a_timer_is_not_regrouped_after_a
     assert await log.write("a") == 2
     assert await log.lines() == ["timer", "a"]
     assert await late_calls[0] == 3
+
+
+async def test_no_timer_runs_early_by_as_much_as_the_clock_may_be_ahead(log):
+    await log.schedule_due(["timer"])
+    log.node._core.committer.evaluator._clock.margin_ms = lambda: 60_000
+
+    assert await log.write("a") == 1
+
+
+async def test_the_error_of_a_crashed_timer_reaches_a_sandbox_once_it_has_committed(tmp_path):
+    crashes = JobCrashes()
+    token = JOB_CRASHES.set(crashes)
+    async with contested(tmp_path) as log:
+        JOB_CRASHES.reset(token)
+        await log.schedule_due(["crash"])
+        log.before["effect"] = [lose_answer]
+        with pytest.raises(ProposalOutcomeUnknown):
+            await log.write("a")
+        crashes.raise_oldest()
+
+        await log.write("a")
+
+        with pytest.raises(AssertionError):
+            crashes.raise_oldest()
+
+
+async def test_timers_that_fill_batches_do_not_make_a_command_wait_for_their_whole_chain(log):
+    await log.node._core.end_jobs(0)
+    await log.node.execute(Journal.spin, FULL_BATCH_S / 8)
+
+    async with asyncio.timeout(20):
+        assert await log.write("a") == 1

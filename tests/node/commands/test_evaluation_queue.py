@@ -365,3 +365,29 @@ async def test_a_duration_counts_from_the_arrival_of_a_request_through_its_retri
         await evaluator.answer(1)
 
     assert committer.durations.sum_s == pytest.approx(2, abs=0.1)
+
+
+async def test_a_pause_counts_for_the_duration_of_a_request_that_was_queued_before_it():
+    async with running(gathers=True) as (committer, evaluator):
+        committer.enqueue("a")
+        await asyncio.sleep(1)
+        committer.enqueue("queued")
+        await evaluator.answer(1)
+
+        committer.enqueue("a again")
+        await evaluator.answer(2, 3)
+
+    assert committer.durations.sum_s == pytest.approx(3, abs=0.1)
+
+
+async def test_no_timer_of_an_earlier_wait_begins_an_empty_batch():
+    async with running(gathers=True, idle_s=1) as (committer, evaluator):
+        await asyncio.sleep(0.8)
+        for _ in range(2):
+            committer.enqueue("a")
+            committer.enqueue("b")
+            await evaluator.answer(1, 2)
+
+        await asyncio.sleep(0.8)
+
+    assert [] not in evaluator.batches

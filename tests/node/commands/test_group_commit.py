@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from contextlib import asynccontextmanager
 
 import pytest
@@ -78,6 +79,7 @@ def numbered(count):
 
 async def test_a_batch_ends_at_the_most_commands_that_a_log_takes():
     commands = numbered(MAX_BATCH_COMMANDS + 1)
+    began_s = time.perf_counter()
     async with running() as (proposer, log):
         futures = [proposer.submit(command) for command in commands]
         await apply_all(proposer, log)
@@ -85,6 +87,7 @@ async def test_a_batch_ends_at_the_most_commands_that_a_log_takes():
     assert log.commands == [commands[:-1], commands[-1:]]
     assert [future.result().value for future in futures] == commands
     assert sum(proposer.durations.counts) == len(commands)
+    assert proposer.durations.sum_s <= len(commands) * (time.perf_counter() - began_s)
 
 
 async def test_a_batch_ends_at_the_most_bytes_that_a_log_takes():
