@@ -1,0 +1,409 @@
+"""When a connection opens and closes, and what it keeps open for `serve()`, an exit or a fork."""
+
+import functools
+import os
+import signal
+import threading
+from contextlib import ExitStack
+from datetime import timedelta
+
+import pytest
+from connect.election_clock import worker_state
+from connect.served_machines import STEPS, Declared, Plain
+from support.applications import program
+from support.counter import OnDisk
+from support.polling import until
+from support.sums import Sum
+from support.urls import Counter
+from support.urls import url as url
+
+from dengine_sm import ConfigError, DEngineError, QueryError, connect, sandbox
+from dengine_sm._connect import exit_hook, opener
+from dengine_sm.node._internal import core_of
+
+CELL = """
+    from support.sums import Sum
+
+    class Cell(Sum):
+        snapshot_format = "sum/1"
+        needs_serve = {needs_serve}
+"""
+
+
+class Process:
+    """Stands for `os` and `atexit`, so that a test can exit and fork without a new process."""
+
+    def __init__(self):
+        self.pid = os.getpid()
+        self.at_exit = []
+        self.dropped_descriptors = 0
+        self.never_finalized = []
+        self._hooks = {}
+
+    def getpid(self):
+        return self.pid
+
+    def register(self, function):
+        self.at_exit.append(function)
+
+    def unregister(self, function):
+        self.at_exit = [other for other in self.at_exit if other != function]
+
+    def register_at_fork(self, **hooks):
+        self._hooks = hooks
+
+    def drop_inherited(self):
+        self.dropped_descriptors += 1
+
+    def fork(self, *, runs_hooks=True):
+        """Go on as the child. The threads of the parent's connections go on too."""
+        if runs_hooks:
+            self._hooks["before"]()
+        self.pid += 1
+        if runs_hooks:
+            self._hooks["after_in_child"]()
+
+
+@pytest.fixture(autouse=True)
+def process(monkeypatch):
+    process = Process()
+    monkeypatch.setattr(exit_hook, "atexit", process)
+    monkeypatch.setattr(opener, "os", process)
+    monkeypatch.setattr(opener, "drop_inherited", process.drop_inherited)
+    monkeypatch.setattr(opener, "never_finalize", process.never_finalized.append)
+    monkeypatch.setattr(opener, "_openers", functools.cache(opener._openers.__wrapped__))
+    monkeypatch.setattr(opener, "_INHERITED", set())
+    return process
+
+
+@pytest.fixture
+def new(tmp_path, process):
+    """Return a function that connects; it closes also what a fork has left to the parent."""
+    with ExitStack() as stack:
+
+        def new(machine=Sum, where=tmp_path / "data", **options):
+            connection = connect(machine, where, **options)
+            stack.callback(connection.close)
+            return connection
+
+        yield new
+    for inherited in process.never_finalized:
+        inherited.close()
+
+
+def is_open(connection):
+    return connection._opener.stays_open()
+
+
+# Closing
+
+
+def test_an_exit_closes_only_a_connection_that_is_open(new, process):
+    connection = new()
+    assert not is_open(connection)
+    assert process.at_exit == []
+
+    connection.open()
+    assert is_open(connection)
+    node = worker_state(connection).node
+
+    (close,) = process.at_exit
+    close()
+
+    assert not node.status().running
+    assert not is_open(connection)
+    assert process.at_exit == []
+
+
+def test_only_a_reader_that_follows_a_shared_log_has_to_be_closed(new, process, url):
+    of_directory = new(Counter, readonly=True)
+    of_log = new(Counter, url, readonly=True)
+
+    of_directory._opener.reader()
+    of_log._opener.reader()
+
+    assert not is_open(of_directory)
+    assert is_open(of_log)
+    assert process.at_exit == [of_log._opener.close]
+
+
+def test_a_task_that_runs_at_a_close_sends_its_command_without_opening_again(new, monkeypatch):
+    connection = new(Plain)
+    is_running = threading.Event()
+    counts = []
+
+    def add_during_the_close():
+        is_running.set()
+        until(lambda: core.runner._is_finishing)
+        counts.append(connection.execute(Plain.add))
+
+    monkeypatch.setitem(STEPS, "add", add_during_the_close)
+    connection.open()
+    core = core_of(worker_state(connection).node)
+    connection.execute(Plain.begin, "add")
+    assert is_running.wait(120)
+
+    connection.close()
+
+    assert counts == [1]
+    assert not is_open(connection)
+
+
+# Serving
+
+
+def test_the_last_call_of_serve_that_ends_closes_the_connection(new):
+    connection = new()
+
+    with connection.serve():
+        node = worker_state(connection).node
+        assert node.status().running
+        with connection.serve():
+            pass
+        assert worker_state(connection).node is node
+
+    assert not is_open(connection)
+
+
+@pytest.mark.parametrize("has_own_block", [False, True])
+def test_serve_outlasts_the_block_of_a_connection_only_with_a_block_of_its_own(new, has_own_block):
+    connection = new()
+
+    with ExitStack() as stack:
+        with connection:
+            serving = connection.serve()
+            if has_own_block:
+                stack.enter_context(serving)
+
+        assert is_open(connection) is has_own_block
+
+
+def test_only_the_outermost_block_closes_the_connection(new):
+    connection = new()
+
+    with connection:
+        with connection:
+            pass
+        assert is_open(connection)
+
+    assert not is_open(connection)
+
+
+def test_a_serve_that_cannot_open_is_not_in_effect(new, monkeypatch):
+    def fail(machine):
+        raise MemoryError
+
+    connection = new()
+    with monkeypatch.context() as patch:
+        patch.setattr(type(connection._opener._machine), "describe", fail)
+        with pytest.raises(MemoryError):
+            connection.serve()
+
+    assert not connection._opener.is_serving
+
+
+@pytest.mark.parametrize(("start_timeout_s", "is_handled"), [(None, False), (600, True)])
+async def test_sigterm_is_handled_only_in_a_start_that_may_wait_for_other_hosts(
+    new, monkeypatch, start_timeout_s, is_handled
+):
+    monkeypatch.setattr(opener, "start_timeout_of", lambda section: start_timeout_s)
+    handler = signal.getsignal(signal.SIGTERM)
+
+    with new()._opener.interruptible():
+        assert (signal.getsignal(signal.SIGTERM) is not handler) is is_handled
+
+    with new(where="127.0.0.1:1")._opener.interruptible():
+        assert signal.getsignal(signal.SIGTERM) is handler
+
+
+def test_a_start_that_may_wait_for_other_hosts_is_awaited(new, monkeypatch):
+    monkeypatch.setattr(opener, "start_timeout_of", lambda section: 600)
+
+    with pytest.raises(DEngineError, match="create=False"):
+        new(create=False).serve()
+
+
+# Sandboxes
+
+
+def test_a_sandbox_closes_the_connections_to_its_directory_when_it_begins_and_ends(new, tmp_path):
+    connection = new(Plain)
+    elsewhere = new(where=tmp_path / "other")
+    elsewhere.open()
+    connection.execute(Plain.add)
+
+    with sandbox(connection) as clock:
+        connection.execute(Plain.add_later, 60)
+        assert connection.query(Plain.read) == 0
+        clock.advance(timedelta(seconds=60))
+        assert connection.query(Plain.read) == 1
+
+    assert not is_open(connection)
+    assert is_open(elsewhere)
+    with pytest.raises(RuntimeError, match="the sandbox has ended"):
+        clock.advance(timedelta(seconds=1))
+
+
+def test_a_child_cannot_use_the_sandbox_of_its_parent(new, process):
+    connection = new(Plain)
+
+    with sandbox(connection):
+        process.fork()
+
+        with pytest.raises(ConfigError, match="a forked process cannot use a sandbox"):
+            connection.open()
+
+
+# Calls from the machine itself
+
+
+def test_a_close_that_interrupts_a_local_query_does_not_wait_for_that_query(new):
+    class Interrupted(Sum):
+        def query(self, query):
+            if self.total:  # not in the loader's trial
+                connection.close()  # as a signal handler would
+            return b"%d" % self.total
+
+    connection = new(Interrupted, local_queries=True)
+    connection.execute(b"add 7")
+    dispatcher = connection._opener.dispatcher()
+
+    assert connection.query(b"") == b"7"
+
+    until(lambda: not dispatcher.is_alive())
+
+
+def test_a_machine_may_open_and_close_only_what_does_not_wait_for_it(new):
+    calls = []
+
+    class Calling(Sum):
+        def query(self, query):
+            if calls:
+                calls.pop()()
+            return b""
+
+    own = new(Calling)
+    unopened = new(Calling)
+    standby = new(Calling)
+    own.open()
+    standby.open()
+
+    for call in (own.open, unopened.close, standby.close):
+        calls.append(call)
+        own.query(b"")
+
+    for call in (own.close, lambda: unopened.query(b"")):
+        calls.append(call)
+        with pytest.raises(QueryError, match="cannot call its own node"):
+            own.query(b"")
+
+
+# The cells of a notebook
+
+
+def cell(needs_serve=False):
+    machine = program(CELL.format(needs_serve=needs_serve)).Cell
+    machine.__module__ = "notebook"
+    return machine
+
+
+def test_a_cell_that_runs_again_closes_only_its_earlier_runs(new, tmp_path):
+    earlier = new(cell())
+    elsewhere = new(cell(), tmp_path / "other")
+    machine = cell()
+    same_run = new(machine)
+    connection = new(machine)
+    for other in (earlier, elsewhere):
+        other.open()
+
+    same_run.open()
+    assert not is_open(earlier)
+
+    connection.open()
+    earlier._opener.dispatcher()
+    assert all(map(is_open, [elsewhere, same_run, connection]))
+
+
+def test_a_client_in_a_later_cell_leaves_the_service_open(new):
+    service = new(cell(needs_serve=True))
+    service.serve()
+
+    new(cell(needs_serve=True))._opener.dispatcher()
+
+    assert is_open(service)
+
+
+# Forks
+
+
+@pytest.mark.parametrize(("machine", "may_run_node"), [(Sum, True), (OnDisk, False)])
+def test_a_child_forgets_its_parents_node_and_runs_none_on_inherited_storage(
+    new, process, machine, may_run_node
+):
+    connection = new(machine)
+    connection.serve()
+    parents = connection._opener.dispatcher()
+
+    process.fork()
+
+    assert not is_open(connection)
+    assert not connection._opener.is_serving
+    assert process.never_finalized == [parents]
+    assert worker_state(connection).own.may_run_node is may_run_node
+    assert bool(opener._INHERITED) is not may_run_node
+    connection.close()
+    assert parents.worker.node.status().running
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda connection: connection._opener.dispatcher(),
+        lambda connection: connection._opener.enter(),
+        lambda connection: connection._opener.begin_serving("another call"),
+        lambda connection: connection._opener.end_serving("a call"),
+        lambda connection: connection.close(),
+        lambda connection: connect(Sum, "127.0.0.1:1"),
+    ],
+    ids=["call", "with", "serve", "end of serve", "close", "another connection"],
+)
+def test_the_first_use_notices_a_fork_that_has_run_no_hooks(new, process, use):
+    connection = new(Declared)
+    parents = connection._opener.dispatcher()
+    process.fork(runs_hooks=False)
+    assert not is_open(connection)
+
+    use(connection)
+
+    assert process.never_finalized == [parents]
+    assert process.dropped_descriptors == 1
+    assert parents.is_alive()
+
+
+def test_a_child_leaves_its_parents_connection_to_a_shared_log_alone(new, process, url):
+    connection = new(Counter, url, readonly=True)
+    parents = connection._opener.reader()
+
+    process.fork(runs_hooks=False)
+
+    assert connection._opener.reader() is not parents
+    assert process.never_finalized == [parents]
+    assert not opener._INHERITED
+
+
+@pytest.mark.parametrize("runs_hooks", [False, True])
+def test_a_reader_lets_go_of_its_storage_before_a_fork_or_else_the_child_runs_no_node(
+    new, process, tmp_path, runs_hooks
+):
+    new(Counter, backend="sqlite").execute(Counter.add)
+    reading = new(Counter, readonly=True)
+    beside = new(Counter, host=False)
+    elsewhere = new(host=False, where=tmp_path / "other")
+    assert reading.query(Counter.read) == 1
+    parents = reading._opener.reader()
+
+    process.fork(runs_hooks=runs_hooks)
+
+    assert worker_state(beside).own.may_run_node is runs_hooks
+    assert worker_state(elsewhere).own.may_run_node
+    assert (parents in process.never_finalized) is not runs_hooks
