@@ -9,9 +9,10 @@ import pytest
 from backup.clock import virtual_clocks
 from backup.takeovers import branches
 from node.watched_wallets import quick_node, source_of, watched
+from support.polling import skip_time, until_async
 from support.wallets import total
 
-from dengine_sm import NodeConfig
+from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, task
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
 from dengine_sm.log.contract import Batch
@@ -20,6 +21,19 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 
 SERVICE = Role()
+
+sent = []
+
+
+@task
+async def send(text: str) -> None:
+    sent.append(text)
+
+
+class Mail(Machine):
+    @command
+    def post(self, text: str) -> None:
+        after_commit(send, text)
 
 
 @pytest.fixture(autouse=True)
@@ -164,6 +178,35 @@ async def test_a_replaced_directory_does_not_start_again():
     with pytest.raises(CommitLogError, match="has lost its backup"):
         await instance("old", machine).start()
     assert places == []
+
+
+async def test_a_replaced_instance_ends_its_timers_and_keeps_running():
+    async with instance("old") as node:
+        core = core_of(node)
+        (timers,) = core.jobs
+
+        core.fence.is_closed = True
+        skip_time(1)
+
+        await until_async(timers.cancelled)
+        assert await total(node) == 0
+        core.fence.is_closed = False
+
+
+async def test_the_tasks_run_once_the_instance_owns_its_backup():
+    sent.clear()
+
+    async with instance("old", NodeBuilder(NodeConfig()).state_machine(Mail).source()) as node:
+        await node.execute(Mail.post, "hello")
+        await until_async(lambda: sent)
+
+    assert sent == ["hello"]
+
+
+async def test_a_copy_leaves_the_backup_alone():
+    await live(instance("copy", role=Role(is_copy=True)))
+
+    assert os.listdir("backup") == []
 
 
 async def test_the_snapshot_of_an_upgrade_is_uploaded_when_the_start_returns(clocks):

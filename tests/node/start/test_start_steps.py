@@ -18,9 +18,11 @@ from dengine_sm.config import BackupSection, LogSection, NodeSection
 from dengine_sm.errors import (
     DataLossError,
     DEngineError,
+    PluginError,
     StorageError,
 )
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as, core_of, machine_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
@@ -186,6 +188,19 @@ async def test_the_time_of_a_stored_state_does_not_go_back_with_the_clock(tmp_pa
 
 
 # The log
+
+
+async def test_the_attributes_of_a_log_are_checked_once_it_is_open(tmp_path):
+    class Incomplete(FileLog):
+        @property
+        def max_append_bytes(self):
+            raise AttributeError("max_append_bytes")
+
+    config = NodeConfig(NodeSection(data_dir=tmp_path))
+    node = Node(source_of(watched()), Incomplete(tmp_path / "log"), config, SystemClock())
+
+    with pytest.raises(PluginError, match="max_append_bytes"):
+        await node.start()
 
 
 async def test_each_directory_keeps_a_cluster_id_of_its_own(tmp_path):

@@ -13,6 +13,7 @@ from dengine_sm import CorruptionError, LogId, NotRunningError, SnapshotError, S
 from dengine_sm._identity import identity_of
 from dengine_sm.errors import DataLossError, StorageError
 from dengine_sm.files import remove_directory
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import _read_record, reached_in
 from dengine_sm.node._state.machine_manager import StateDamagedError
 from dengine_sm.node._state.session_table import SessionTable
@@ -105,6 +106,16 @@ async def test_a_start_deletes_the_state_of_an_unfinished_rebuild(tmp_path, mana
     assert manager.directory.states() == [tmp_path / "state-1"]
 
 
+async def test_a_reused_state_knows_what_an_interrupted_upgrade_has_replayed(tmp_path, manager_of):
+    await fill(tmp_path, watched(), is_killed=True)
+    manager = await manager_of(watched(2))
+    manager.directory.use_state(tmp_path / "state-1", "wallet", "wallet/1", opened_by="wallet/2")
+
+    await manager.open()
+
+    assert manager.custom.versions.replayed == {"wallet/1": (1, LAST)}
+
+
 async def test_a_state_ahead_of_its_log_is_refused_and_recorded(tmp_path, manager_of):
     await fill(tmp_path, watched())
     ahead = LogId(reached_in(tmp_path).term, LAST + 1)
@@ -173,6 +184,16 @@ async def test_a_head_start_fills_only_a_state_in_memory_and_switches_no_backend
     assert machine.running == prepared.checked == [state.machine]
     assert identity_of(state.directory) is not None
     assert not await manager.finish_rebuild()
+
+
+async def test_a_head_start_that_fails_gives_way_to_the_snapshot(tmp_path, manager_of):
+    machine = watched(survives=Survives.NOTHING)
+    await fill(tmp_path, machine)
+    manager = await manager_of(machine)
+
+    await manager.open(head_start(None, fills=False))
+
+    assert manager.applied.index == LAST
 
 
 async def test_a_head_start_ahead_of_the_log_is_refused(tmp_path, manager_of):
@@ -346,15 +367,19 @@ def saved_index(path):
 
 
 async def test_the_sessions_catch_up_exactly_to_the_state(tmp_path, manager_of):
-    await fill(tmp_path, watched(), has_session=True, is_killed=True)
+    async with quick_node(watched(), tmp_path) as node:
+        await (await node.open_session()).propose(b"1")
+        await core_of(node).manager.save_sessions()
+        await node.propose_many([b"1", b"2"])
+        await crash(node)
     manager = await manager_of(watched())
     await manager.open()
-    go_back(manager.machine, LAST - 1)
-    assert manager.sessions.index < LAST - 1
+    go_back(manager.machine, 3)
+    assert manager.sessions.index == 2
 
     await manager.catch_up_sessions()
 
-    assert manager.sessions.index == LAST - 1
+    assert manager.sessions.index == 3
 
 
 async def test_the_saved_sessions_replace_those_that_are_ahead_of_the_state(opened):
@@ -396,6 +421,26 @@ async def test_sessions_are_saved_only_at_the_entry_of_the_state(opened, tmp_pat
 
     assert saved_index(tmp_path) == LAST - 1
     assert manager.sessions_at(manager.applied) == _read_record(tmp_path).sessions
+
+
+@pytest.mark.parametrize("has_session", [False, True])
+async def test_the_state_is_flushed_before_its_version_or_sessions_are_recorded(
+    opened, tmp_path, has_session
+):
+    async def flush_async():
+        at_flush.append(_read_record(tmp_path))
+
+    manager = await opened(watched(), has_session=has_session, is_killed=True)
+    await manager.catch_up_sessions()
+    manager.custom.versions.begin("wallet/2")
+    manager.machine.flush_async = flush_async
+    before = _read_record(tmp_path)
+    at_flush = []
+
+    await (manager.save_sessions() if has_session else manager.record_version())
+
+    assert at_flush == [before]
+    assert _read_record(tmp_path).format == "wallet/2"
 
 
 async def test_a_state_without_sessions_gives_a_snapshot_none(opened):

@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 
+import attrs
 import pytest
 from node.watched_wallets import host as host
 from node.watched_wallets import manager_of as manager_of
@@ -203,6 +204,30 @@ async def test_the_next_version_entry_tells_the_version_of_the_entries_before_it
     assert versions == ["wallet/1", "wallet/1", None, None]
 
 
+async def test_a_whole_replay_begins_with_the_first_version_of_the_log(tmp_path, manager_of):
+    for version in 1, 2:
+        async with quick_node(watched(version), tmp_path) as node:
+            await node.propose(b"1")
+    shutil.rmtree(tmp_path / "snapshots")
+    manager = await manager_of(in_memory(2))
+
+    await manager.open()
+
+    assert manager.custom.versions.current == "wallet/1"
+
+
+async def test_a_version_that_was_raised_without_an_entry_counts_from_the_snapshot_on(
+    tmp_path, manager_of
+):
+    await fill(tmp_path, 1)
+    manager = await manager_of(in_memory(2))
+    manager.directory.expect("wallet", "wallet/2")  # as release 0.4.0 has left it
+
+    await manager.open()
+
+    assert manager.custom.versions.current == "wallet/2"
+
+
 # A shared log
 
 
@@ -279,8 +304,7 @@ def add_snapshots(node, term, indexes):
     for index in indexes:
         directory = store.new_directory("taken")
         shutil.copy(model.directory / "state", directory)
-        metadata = type(model.metadata)(LogId(term, index), model.metadata.checksum, "wallet/1")
-        store.publish(directory, metadata)
+        store.publish(directory, attrs.evolve(model.metadata, last_included=LogId(term, index)))
 
 
 @in_virtual_time

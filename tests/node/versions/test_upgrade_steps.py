@@ -18,8 +18,10 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm._base.clock import SystemClock
+from dengine_sm._traits import STRICT_CUSTOM
 from dengine_sm.config import NodeSection
 from dengine_sm.errors import CommitLogError, UpgradeRequiredError
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import Change, change_in, first_change
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.proposer import Proposer
@@ -230,13 +232,31 @@ async def test_a_temporary_node_hands_over_if_it_is_the_only_one(host):
 
 
 async def test_a_temporary_node_leaves_the_handover_to_a_host(host):
-    await old_host(host)
+    old = await old_host(host)
     tool = await host("tool", in_memory(1), TOOL)
+    await crash(await host("new", watched(1)))
 
-    await host("new", in_memory(2))
-    await core_of(tool).stopped.wait()
+    async with core_of(old).manager.snapshotting:
+        starting = asyncio.create_task(host("new", watched(2)))
+        await core_of(tool).stopped.wait()
 
     assert core_of(tool).manager.snapshots.list() == []
+    assert await total(await starting) == 5000
+
+
+async def test_a_command_in_flight_at_a_strict_upgrade_is_known_not_to_have_run(host):
+    async def on_its_way(_):
+        pass
+
+    old = await old_host(host)
+    session_id = int.from_bytes((await core_of(old).propose_envelope(Envelope.of(0, 0))).value)
+    core_of(old).log.append = on_its_way
+    late = asyncio.create_task(core_of(old).propose_envelope(Envelope.of(session_id, 1, b"1")))
+
+    await host("new", in_memory(2, __traits__=STRICT_CUSTOM))
+
+    with pytest.raises(NotRunningError, match=r"needs the upgrade.*nothing changed"):
+        await late
 
 
 async def test_an_old_host_refuses_commands_while_it_saves_its_last_state(host):
