@@ -7,6 +7,7 @@ import os
 import sqlite3
 from contextlib import ExitStack
 
+import attrs
 import pytest
 
 from dengine_sm import (
@@ -171,3 +172,14 @@ def test_a_stop_deletes_the_files_of_the_state(start):
     machine.stop()
 
     assert not directory.exists()
+
+
+async def test_load_learns_the_format_in_which_its_snapshot_was_saved(start, tmp_path):
+    formats = []
+    metadata = await snapshot_into(tmp_path, start())
+    machine = start(load=lambda self, path: formats.append(self.loaded_format))
+
+    for format in ("Mine/0", ""):
+        await machine.apply_snapshot_from_file(attrs.evolve(metadata, format=format), tmp_path)
+
+    assert formats == ["Mine/0", machine.snapshot_format]

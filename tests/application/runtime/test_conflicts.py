@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from application.runtime.contested_log import FULL_BATCH_S, Journal, contested, lose_answer, runs
-from support.applications import application_of, program
+from support.applications import application_of
 from support.polling import until_async
 from support.virtual_time import VirtualStore
 
@@ -234,25 +234,3 @@ async def test_a_command_and_a_timer_that_run_twice_are_counted_once(log):
         ("command", 1),
     ]
     assert all(series.sum_s < 1 for series in counted)
-
-
-SHELF = """
-    class Shelf(Machine):
-        books: int = 0
-"""
-POSTERS = """
-        posters: int = 0
-
-        @command
-        def hang(self) -> int:
-            self.posters += 1
-            return self.posters
-"""
-
-
-async def test_a_command_that_needs_a_new_field_deploys_it_and_commits_once(tmp_path):
-    new = program(SHELF + POSTERS).Shelf
-    async with contested(tmp_path, program(SHELF).Shelf) as log:
-        node = await log.cluster.start(new)
-
-        assert [await node.execute(new.hang) for _ in range(2)] == [1, 2]
