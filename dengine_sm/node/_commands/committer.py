@@ -111,7 +111,8 @@ class Committer:
 
     def enqueue_first(self, request: bytes) -> asyncio.Future[Any]:
         """Commit a request of the node's own in the next batch, before the waiting commands."""
-        self._urgent.append(caller := self.enqueue(request))
+        caller = self.enqueue(request)
+        self._urgent.append(caller)
         return caller
 
     def keep_order(self, callers: Sequence[asyncio.Future[Any]]) -> None:
@@ -123,7 +124,8 @@ class Committer:
         self._followers.update(callers[1:])
 
     def _wake_up(self) -> None:
-        wake, self._wake, self._began_s = self._wake, None, time.perf_counter()
+        self._began_s = time.perf_counter()
+        wake, self._wake = self._wake, None
         if wake is not None and not wake.done():
             wake.set_result(None)
 
@@ -147,7 +149,8 @@ class Committer:
     async def propose_many(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
         """Commit commands in order; if any of them is invalid, raise and commit none."""
         requests = [*map(self._parse, commands)]
-        self.keep_order(callers := [*map(self.enqueue, requests)])
+        callers = [*map(self.enqueue, requests)]
+        self.keep_order(callers)
         return await all_or_unknown(callers)
 
     async def run(self) -> None:
@@ -164,7 +167,8 @@ class Committer:
                 self._drop_abandoned()
 
             max_requests = self._overtake() if self._urgent else MAX_BATCH_COMMANDS
-            requests, began_s = self._requests[:max_requests], time.perf_counter()
+            requests = self._requests[:max_requests]
+            began_s = time.perf_counter()
             self._handed = len(requests)
             try:
                 outcomes = await self.evaluator.commit(requests)
@@ -220,7 +224,8 @@ class Committer:
         # The `isbuiltin` test skips the wait if freezegun has replaced the clock. A `Node` runs in
         # the user's event loop, whose timers would then never expire.
         if count and 1 < expected < MAX_BATCH_COMMANDS and isbuiltin(time.monotonic):
-            self._expected, self._wake = expected, self._loop.create_future()
+            self._wake = self._loop.create_future()
+            self._expected = expected
             timer = self._loop.call_later(_GATHER_S, self._wake_up)
             await self._wake
             timer.cancel()
@@ -253,7 +258,8 @@ class Committer:
             if caller.done():
                 continue
             if isinstance(outcome, BaseException):
-                self.failed += isinstance(outcome, _OF_THE_NODE)
+                if isinstance(outcome, _OF_THE_NODE):
+                    self.failed += 1
                 caller.set_exception(outcome)
             else:
                 caller.set_result(outcome)

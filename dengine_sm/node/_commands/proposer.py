@@ -54,7 +54,9 @@ class Proposer:
         self._is_replaced = is_replaced
         self._max_bytes = MAX_BATCH_BYTES
 
-        self.queues = (_Queue(), _Queue())
+        self._small_queue = _Queue()
+        self._large_queue = _Queue()
+        self.queues = (self._small_queue, self._large_queue)
         """The queue for small commands, and the one for large commands."""
         self._appended: set[Batch] = set()
         self._earlier: dict[Batch, Batch] = {}
@@ -104,7 +106,7 @@ class Proposer:
             require_loop(self._loop)
 
         size = len(command)
-        queue = self.queues[size > _LARGE_BYTES]
+        queue = self._large_queue if size > _LARGE_BYTES else self._small_queue
         batch = queue.newest
         if batch is None or batch.size_bytes + size > self._max_bytes:
             batch = self._begin_batch(queue)
@@ -138,12 +140,13 @@ class Proposer:
             require_loop(self._loop)
 
         self._has_envelopes = self._has_envelopes or Envelope in map(type, commands)
-        queue = self.queues[(size_bytes := sum(map(len, commands))) > _LARGE_BYTES]
-        if (batch := queue.newest) is not None and (
-            len(batch.commands) + len(commands) > MAX_BATCH_COMMANDS
-            or batch.size_bytes + size_bytes > self._max_bytes
-        ):
-            queue.newest = None
+        size_bytes = sum(map(len, commands))
+        queue = self._large_queue if size_bytes > _LARGE_BYTES else self._small_queue
+
+        if (batch := queue.newest) is not None:
+            has_too_many = len(batch.commands) + len(commands) > MAX_BATCH_COMMANDS
+            if has_too_many or batch.size_bytes + size_bytes > self._max_bytes:
+                queue.newest = None
 
         parts = []
         start = 0
@@ -214,7 +217,8 @@ class Proposer:
 
                 self._appended.add(batch)
                 await self._log.append(batch)
-                has_others = len(self._appended) > (batch in self._appended)
+                own_count = 1 if batch in self._appended else 0
+                has_others = len(self._appended) > own_count
                 if batch.error is not None or has_others or self.is_log_refusing:
                     self._note_failures(batch)
 
@@ -310,9 +314,8 @@ class Proposer:
         Its callers then know for certain that nothing has changed, even if the batch is still
         committed.
         """
-        for batch in [
-            appended for appended in self._appended if all(map(never_runs, appended.commands))
-        ]:
+        refused = [batch for batch in self._appended if all(map(never_runs, batch.commands))]
+        for batch in refused:
             self._appended.discard(batch)
             self.failed += len(batch.commands)
             batch.fail(refusal)
