@@ -130,7 +130,8 @@ class Runner(ABC):
 
     def attributes(self) -> dict[str, Any]:
         """Return a copy of the object's attributes, with its slots; any thread may call this."""
-        values = {**getattr(machine := self.machine(), "__dict__", {})}
+        machine = self.machine()
+        values = {**getattr(machine, "__dict__", {})}
         for name in self._slots:
             with suppress(AttributeError):
                 values[name] = getattr(machine, name)
@@ -172,13 +173,15 @@ class Runner(ABC):
         machine = self.machine()
         began_s = self.clock()
         for entry in chunk:
-            self.entry, self.entry_began_s = entry, self.clock()
+            self.entry_began_s = self.clock()
+            self.entry = entry
             try:
                 results.append(self._apply_one(machine, entry))
             except BaseException as exc:
                 free_reserve(exc)
                 exc.add_note(f"while applying the entry {entry.log_id}")
-                self.thread.failure, self.failed_entry = exc, entry
+                self.thread.failure = exc
+                self.failed_entry = entry
                 if isinstance(exc, StorageError):
                     # This raises `CorruptionError`, so that the node rebuilds the state. After a
                     # `StorageError` it would reopen a state that may hold half a command.
@@ -242,7 +245,9 @@ class Runner(ABC):
         except Exception as exc:
             raise self._snapshot_error("save", path, exc) from exc
 
-        written = sorted(child.name + "/" * child.is_dir() for child in path.parent.iterdir())
+        written = sorted(
+            f"{child.name}/" if child.is_dir() else child.name for child in path.parent.iterdir()
+        )
         if written != [path.name]:
             text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
@@ -266,7 +271,8 @@ class Runner(ABC):
         """
         for name, change in self.differences_from(original).items():
             place = defined_at(self.machine(), "save")
-            arguments = self.cls.__name__, name, change and f" ({change})", place
+            detail = f" ({change})" if change else ""
+            arguments = self.cls.__name__, name, detail, place
             warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:

@@ -77,8 +77,10 @@ class MachineThread:
     def __init__(self, name: str) -> None:
         self._name = name
         self._lock = threading.RLock()
-        self._turn, self._next = threading.RLock(), threading.RLock()
-        """The thread or a guest holds `_turn` during a call, and `_next` while it awaits `_turn`.
+        self._turn = threading.RLock()
+        """The thread or a guest holds this lock during a call."""
+        self._next = threading.RLock()
+        """The thread or a guest holds this lock while it awaits `_turn`.
 
         Python's locks are not fair: with only `_turn`, its holder could take it again and again.
         """
@@ -100,7 +102,8 @@ class MachineThread:
         """Start the thread, and accept calls."""
         _separate_greenlets()
         self._calls: queue.SimpleQueue[tuple[Callable[[], object], Reply] | None]
-        self._calls, self._owner = queue.SimpleQueue(), OWNER.get()
+        self._calls = queue.SimpleQueue()
+        self._owner = OWNER.get()
         self._thread = threading.Thread(
             target=self._serve, args=[self._calls], name="dengine-sm-machine", daemon=True
         )
