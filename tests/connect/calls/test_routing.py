@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dengine_sm._connect.calls import sender as sender_module
+from dengine_sm._connect.custom.sender import CustomSender
 from dengine_sm._connect.election.fingerprint import GivesWay
 from dengine_sm._connect.election.rules import Action, Happened
 from dengine_sm.application._hosted.connect.call import MachineCall
@@ -142,6 +143,15 @@ def test_only_a_worker_on_a_shared_log_hands_batches_over(sender, election):
 
     election.directory.has_own_log = False
     assert sender.hands_over
+
+
+@pytest.mark.parametrize("has_own_log", [False, True])
+def test_a_custom_command_needs_a_session_in_its_own_node_only_on_a_shared_log(
+    sender, election, has_own_log
+):
+    election.directory.has_own_log = has_own_log
+
+    assert CustomSender(sender.client, election, "sum/1", ()).uses_sessions_here != has_own_log
 
 
 def test_a_connection_to_servers_has_no_election_to_ask(tmp_path):

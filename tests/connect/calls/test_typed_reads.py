@@ -2,14 +2,18 @@
 
 import asyncio
 import inspect
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 from connect.variants import connecting as connecting
+from support.polling import until
+from support.urls import url as url
 
 from dengine_sm import (
     ApplyResult,
     ClientError,
+    DEngineError,
     DeployPending,
     Machine,
     Outcome,
@@ -123,8 +127,39 @@ def test_a_query_sees_the_command_before_it(reader, finished):
         assert finished(reader.query(Tally.tens)) == tens
 
 
+def test_a_readonly_connection_needs_no_service(service, new_reader, finished):
+    service.execute(Tally.add, 10)
+    service.close()
+    reader = new_reader(readonly=True)
+
+    finished(reader.open())
+
+    assert finished(reader.query(Tally.tens)) == 1
+
+
+def test_opening_a_readonly_connection_fails_without_data(connecting, finished, tmp_path):
+    reader = connecting(Tally, tmp_path / "missing", readonly=True)
+
+    with pytest.raises(DEngineError, match="missing"):
+        finished(reader.open())
+    finished(reader.close())
+
+
+def test_a_stale_query_on_a_shared_log_sees_the_commands_of_its_own_connection(url):
+    with connect(Tally, url) as service, service.serve():
+        worker = connect(Tally, url, local_queries=True, max_staleness_s=600)
+        with worker, worker.serve():
+            for tens in range(3):
+                assert worker.query(Tally.tens) == tens
+                worker.execute(Tally.add, 10)
+
+
 def next_of(watch):
     return anext(watch) if inspect.isasyncgen(watch) else next(watch)
+
+
+def end(watch, finished):
+    finished(watch.aclose() if inspect.isasyncgen(watch) else watch.close())
 
 
 def test_a_watch_yields_each_new_result_until_its_connection_is_closed(service, reader, finished):
@@ -138,6 +173,22 @@ def test_a_watch_yields_each_new_result_until_its_connection_is_closed(service, 
     finished(reader.close())
     with pytest.raises(ClientError, match="closed"):
         finished(next_of(watch))
+
+
+def test_a_watch_yields_nothing_while_its_query_awaits_a_migration(service, reader, finished):
+    def migrate():
+        until(lambda: not ERRORS, interval_s=0.001)
+        service.execute(Tally.add, 10)
+
+    watch = reader.watch(Tally.tens)
+    assert finished(next_of(watch)) == 0
+    ERRORS.append(_MigrationPending("not yet"))
+    service.execute(Tally.add, 1)
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(migrate)
+        assert finished(next_of(watch)) == 1
+    end(watch, finished)
 
 
 def test_a_forwarded_watch_pauses_in_an_outage_and_then_begins_again(
@@ -159,7 +210,7 @@ def test_a_forwarded_watch_pauses_in_an_outage_and_then_begins_again(
 
     assert [finished(next_of(watch)) for _ in range(2)] == [1, 2]
     assert pauses == [2, 1]
-    finished(watch.aclose() if inspect.isasyncgen(watch) else watch.close())
+    end(watch, finished)
 
 
 def test_opening_a_connection_shows_that_its_newer_code_cannot_read_the_state(
