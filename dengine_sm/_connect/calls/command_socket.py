@@ -40,8 +40,10 @@ from dengine_sm.rpc import _unix
 
 MOST_BYTES = 256 << 20
 """The largest message on the private sockets; a `Client` accepts the same size."""
-SIZE, _HEAD = Struct(">I"), Struct(">IB")
-QUERY_BIT, _STALE_BIT = 1 << 31, 1 << 30
+SIZE = Struct(">I")
+_HEAD = Struct(">IB")
+QUERY_BIT = 1 << 31
+_STALE_BIT = 1 << 30
 NO_SIGNAL = getattr(socket, "MSG_NOSIGNAL", 0)
 """The flag of `send` that suppresses SIGPIPE, which could kill the program; 0 where it is missing.
 """
@@ -104,7 +106,8 @@ class CommandClient:
 
         # The socket is put back only after the answer. If a signal interrupts this command, the
         # next one connects again, and so cannot receive this command's answer.
-        connection, self._socket, is_sent = self._socket, None, False
+        connection, self._socket = self._socket, None
+        is_sent = False
         try:
             if connection is None:
                 connection = _unix.connect(self._path)
@@ -114,7 +117,9 @@ class CommandClient:
                 connection.settimeout(timeout_s)
 
             self._asking = connection if is_query else None
-            head = SIZE.pack(len(command) | QUERY_BIT * is_query | _STALE_BIT * may_be_stale)
+            query_bit = QUERY_BIT if is_query else 0
+            stale_bit = _STALE_BIT if may_be_stale else 0
+            head = SIZE.pack(len(command) | query_bit | stale_bit)
             connection.sendall(head + command, NO_SIGNAL)
             is_sent = True
 
@@ -159,7 +164,8 @@ class SocketPool:
         self._path = path
         self._timeout_s = timeout_s
         self._sockets = [CommandClient(path, timeout_s) for _ in range(count) if path]
-        self._idle, self._is_closed = [*self._sockets], False
+        self._idle = [*self._sockets]
+        self._is_closed = False
 
     @property
     def is_in_use(self) -> bool:
@@ -177,7 +183,8 @@ class SocketPool:
     def take_or_add(self) -> CommandClient:
         """Borrow a connection; the pool grows if all of them are in use."""
         if (client := self.take()) is None:
-            self._sockets.append(client := CommandClient(self._path, self._timeout_s))
+            client = CommandClient(self._path, self._timeout_s)
+            self._sockets.append(client)
         return client
 
     def put_back(self, client: CommandClient) -> None:
@@ -248,7 +255,10 @@ class CommandServer(asyncio.Protocol):
             return
 
         is_query, size = divmod(SIZE.unpack_from(self._data)[0], QUERY_BIT)
-        may_be_stale, size = divmod(size, _STALE_BIT) if is_query else (0, size)
+        may_be_stale = 0
+        if is_query:
+            may_be_stale, size = divmod(size, _STALE_BIT)
+
         if size > MOST_BYTES:
             self._transport.abort()
         elif len(self._data) >= SIZE.size + size:
@@ -272,8 +282,8 @@ class CommandServer(asyncio.Protocol):
 
     def write_outcomes(self, outcomes: Outcomes) -> None:
         """Answer a batch of commands; `send_batch` reads the answer."""
-        items = list[Any]()
-        lasting_flags = set[bool]()
+        items: list[Any] = []
+        lasting_flags: set[bool] = set()
         for outcome in outcomes:
             if isinstance(outcome, ApplyResult):
                 value = None if outcome.value is None else bytes(outcome.value)

@@ -171,7 +171,8 @@ class Dispatcher(LoopThread):
             original = error
             error = ClientError(str(error), code=error.code)
             error.is_lasting = original.is_lasting
-            error.outcome_known, error.__cause__ = original.outcome_known, original.__cause__
+            error.outcome_known = original.outcome_known
+            error.__cause__ = original.__cause__
             add_cause(error, self._directory)
         return error.with_traceback(None)
 

@@ -123,8 +123,10 @@ class Sender(ABC):
             return await self.commit_here(node, commands)
 
         if self.worker is not None:
-            batch = self._socket, self.socket_prefix, commands
-            if (outcomes := await asyncio.to_thread(send_batch, *batch)) is not None:
+            outcomes = await asyncio.to_thread(
+                send_batch, self._socket, self.socket_prefix, commands
+            )
+            if outcomes is not None:
                 return outcomes
 
         # Fall back on gRPC. Servers take commands in no other way, and a primary worker of an

@@ -25,10 +25,10 @@ Ending: TypeAlias = ApplyResult | Exception
 
 GROWTH = 16
 """The largest factor by which the number of commands grows from one attempt to the next."""
-_TURN_S, _TURN_ROUND_TRIPS = 0.05, 4
-"""Together, these set how long an attempt should take, since other callers wait for it.
-
-The aim is `_TURN_S`. On a slow link or machine, it is `_TURN_ROUND_TRIPS` times the duration of the
+_TURN_S = 0.05
+"""How long an attempt should take, since other callers wait for it."""
+_TURN_ROUND_TRIPS = 4
+"""On a slow link or machine, an attempt should instead take this many times the duration of the
 quickest attempt so far.
 """
 
@@ -76,9 +76,12 @@ class Series:
         """Remove and return the calls of the next attempt: the first, and as many more as fit."""
         waiting = self.waiting
         room = min(room, self.size)
-        calls = [first := waiting.popleft()]
+
+        first = waiting.popleft()
+        calls = [first]
         while waiting and len(calls) < room and waiting[0].may_have_run == first.may_have_run:
-            if (room_bytes := room_bytes - len(waiting[0].command)) < 0:
+            room_bytes -= len(waiting[0].command)
+            if room_bytes < 0:
                 break
             calls.append(waiting.popleft())
 
@@ -110,7 +113,8 @@ class Series:
             # wait for the deploy just as long, or be refused too.
             is_rejected = call.is_typed and not final.succeeded
             if is_rejected and (awaits_deploy(final) or is_not_deployed(final.value)):
-                self.is_stopped, self.stopped_by = True, self.stopped_by or call
+                self.is_stopped = True
+                self.stopped_by = self.stopped_by or call
         elif not isinstance(final, ResultLostError | TypeError):
             self.is_stopped = True
 

@@ -19,11 +19,13 @@ from dengine_sm.errors import BatchError, ClientError, DEngineError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
 
-_MOST_CALLS, _MOST_BYTES = 2 * MAX_BATCH_COMMANDS, 2 * MAX_BATCH_BYTES
-"""Reading the input pauses while this many calls, or bytes of commands, have no outcome.
+_MOST_CALLS = 2 * MAX_BATCH_COMMANDS
+"""Reading the input pauses while this many calls have no outcome.
 
-Each limit is enough for two attempts of the largest size.
+That is enough for two attempts of the largest size.
 """
+_MOST_BYTES = 2 * MAX_BATCH_BYTES
+"""The same limit as `_MOST_CALLS`, for the bytes of those calls' commands."""
 _TURN_ITEMS = 128
 """An async caller yields to its event loop each time that it has read this many items."""
 _END: Any = object()
@@ -49,7 +51,9 @@ class SeriesCaller:
         self._decode = decode
         self._queue = dispatcher.router.queue
         self._timeout_s = dispatcher.router.timeout_s
-        self._series, self._limit_s = Series(self._timeout_s), limit_of(self._timeout_s)
+        self._series = Series(self._timeout_s)
+        self._limit_s = limit_of(self._timeout_s)
+
         self._outcomes: list[Any] = []
         self._open: dict[Call, int] = {}
         """The calls without an outcome, each with its position in `_outcomes`."""
@@ -241,9 +245,9 @@ class SeriesCaller:
         parts = [
             f"{len(outcomes) - len(failed)} of {len(outcomes)} commands have returned a result"
         ]
-        if unknown_positions := [
-            position for position in failed if _is_unknown(outcomes[position])
-        ]:
+
+        unknown_positions = [position for position in failed if _is_unknown(outcomes[position])]
+        if unknown_positions:
             parts.append(f"{len(unknown_positions)} may or may not have run")
 
         if self._input_error is not None:

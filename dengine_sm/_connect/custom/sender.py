@@ -54,11 +54,9 @@ class CustomSender(Sender):
                 this process's commands.
         """
         node = super().route(calls)
-        if (
-            self.worker
-            and (primary := self.worker.own.primary)
-            and not self.may_send_directly(primary)
-        ):
+
+        primary = self.worker.own.primary if self.worker else None
+        if primary and not self.may_send_directly(primary):
             raise not_deployed(self.format, primary.modules[FORMAT])
         return node
 

@@ -67,19 +67,22 @@ class CallServer(CommandServer):
         Return None, which leaves the request to the event loop, if `data` is not one whole query or
         if the query would have to wait for the node.
         """
-        query, reads, result = data[SIZE.size :], core_of(self._node).reads, None
+        query = data[SIZE.size :]
+        reads = core_of(self._node).reads
         if data[: SIZE.size] != SIZE.pack(len(query) | QUERY_BIT) or not reads.is_current():
             return None
 
         def read(can: Any) -> Any:
             return can.machine.answer_query(query)
 
+        result = None
         with suppress(Exception):
             result = reads.query_here(read)
         return framed(*_answer_for(result))
 
     def _run(self, command: bytes) -> None:
-        self._has_commands, prefix = True, MachineSender.socket_prefix
+        self._has_commands = True
+        prefix = MachineSender.socket_prefix
         if not command.startswith(prefix):
             # The command is from a worker of 0.7.0 or earlier, which sends no batches. After this
             # answer, that worker sends the command again over gRPC.

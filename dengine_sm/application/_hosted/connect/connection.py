@@ -202,7 +202,8 @@ class Connection(_Base[M], BlockingBase):
 
     def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         with spans.of_call(call, "caller"):
-            command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+            command = self._command(call, args, kwargs, key)
+            dispatcher = self._dispatcher()
             return self._answered(dispatcher, call, dispatcher.execute(command))
 
     @overload
@@ -264,12 +265,13 @@ class Connection(_Base[M], BlockingBase):
         context variables, and the caller logs a warning if that process has other code.
         """
         with spans.of_call(call, "caller"):
-            pauses = None
+            pauses: Iterator[float] | None = None
             while True:
                 try:
                     schema_error = None
                     try:
-                        if not (local := self._local_at_once() or self._local()).has_outgrown:
+                        local = self._local_at_once() or self._local()
+                        if not local.has_outgrown:
                             return local.run(self._local_query(call, args, kwargs))
                     except NotLocalError as exc:
                         schema_error = exc.schema_error
@@ -277,7 +279,9 @@ class Connection(_Base[M], BlockingBase):
                     dispatcher = self._dispatcher()
                     return self._answered(dispatcher, call, dispatcher.query(*query_arguments))
                 except _MigrationPending:
-                    if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
+                    pauses = pauses or self._deploy_pauses()
+                    pause_s = next(pauses, 0)
+                    if not pause_s:
                         raise
 
                 time.sleep(pause_s)
@@ -365,7 +369,8 @@ class AsyncConnection(_Base[M], AsyncBase):
 
     async def _execute(self, call: Command[M, Any, R], args: Any, kwargs: Any, key: str = "") -> R:
         with spans.of_call(call, "caller"):
-            command, dispatcher = self._command(call, args, kwargs, key), self._dispatcher()
+            command = self._command(call, args, kwargs, key)
+            dispatcher = self._dispatcher()
             return self._answered(dispatcher, call, await dispatcher.execute_async(command))
 
     @overload
@@ -411,12 +416,14 @@ class AsyncConnection(_Base[M], AsyncBase):
             if self._opener.is_readonly:  # its queries have no time limit
                 return await ask()
 
-            pauses = None
+            pauses: Iterator[float] | None = None
             while True:
                 try:
                     return await self._dispatcher().gate.run_async(ask, self._timeout_s)
                 except _MigrationPending:
-                    if not (pause_s := next(pauses := pauses or self._deploy_pauses(), 0)):
+                    pauses = pauses or self._deploy_pauses()
+                    pause_s = next(pauses, 0)
+                    if not pause_s:
                         raise
                 await asyncio.sleep(pause_s)
 
@@ -549,7 +556,9 @@ class _Watch(Generic[R]):
         return self._last
 
     def is_new(self, result: ApplyResult) -> bool:
-        last, self._last, self.since_s = self._last, result, -math.inf
+        last = self._last
+        self._last = result
+        self.since_s = -math.inf
         return result != last and not awaits_migration(result)
 
 
@@ -566,7 +575,8 @@ class _ForwardedWatch:
     async def next_change(self) -> ApplyResult:
         while True:
             with self._watch.outlasting_outage():
-                if self._watch.is_new(result := await anext(self._results)):
+                result = await anext(self._results)
+                if self._watch.is_new(result):
                     return result
                 continue
             await self._dispatcher.router.pause_watch()

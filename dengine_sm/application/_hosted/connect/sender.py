@@ -38,10 +38,12 @@ class Pending(deque[asyncio.Future[ApplyResult]]):
         queued = []
         for command in commands:
             try:
-                queued.append(caller := node.submit(command))
+                caller = node.submit(command)
+                queued.append(caller)
             except BaseException as exc:
                 error = exc if isinstance(exc, Exception) else crashed(exc, is_known=True)
-                (caller := asyncio.Future[ApplyResult]()).set_exception(error)
+                caller = asyncio.Future[ApplyResult]()
+                caller.set_exception(error)
             self.append(caller)
 
         if queued[1:] and (committer := core_of(node).committer) is not None:
@@ -101,10 +103,12 @@ class MachineSender(Sender):
     async def hand_over(self, node: Node | None, commands: Sequence[bytes]) -> Handed | None:
         """Queue commands in this process's node, or in the primary worker on a separate socket."""
         if node is not None:
-            (pending := Pending()).submit(node, commands)
+            pending = Pending()
+            pending.submit(node, commands)
             return Handed([], pending.next_outcomes)
 
-        idle, left = self._idle_sockets, len(commands) + 1
+        idle = self._idle_sockets
+        left = len(commands) + 1
         socket = idle.pop() if idle else CommandClient(self.socket_path, self.timeout_s)
 
         async def ask(batch: Sequence[bytes] = ()) -> Outcomes:
@@ -115,8 +119,10 @@ class MachineSender(Sender):
             finally:
                 if not outcomes:
                     socket.close()
-                elif not (left := left - len(outcomes)):
-                    idle.append(socket)
+                else:
+                    left -= len(outcomes)
+                    if not left:
+                        idle.append(socket)
             return outcomes or []
 
         # The prefix is sent once more, as the batch's first command. It is not a valid command, so
@@ -194,10 +200,8 @@ class MachineSender(Sender):
         try:
             return await send_all_keyed(self.client, commands)
         except ClientError as exc:
-            is_refused = exc.outcome_known and exc.code in (
-                "INVALID_ARGUMENT",
-                "RESOURCE_EXHAUSTED",
-            )
+            refusal_codes = "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"
+            is_refused = exc.outcome_known and exc.code in refusal_codes
             if not is_refused or len(commands) == 1:
                 raise
         return await super()._send_in_order(commands)
