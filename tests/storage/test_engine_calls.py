@@ -228,9 +228,10 @@ async def test_a_snapshot_waits_for_the_background_check(
     polls = check()
     monkeypatch.setattr(Storage, "is_scrubbing", property(lambda _: next(polls)))
     monkeypatch.setattr("dengine_sm.storage._machine._SCRUB_POLL_S", 0)
+    (tmp_path / "snapshot").mkdir()
 
     with pytest.raises(expected):
-        await snapshot_of(machine, tmp_path / "snapshot")
+        await machine.generate_snapshot_data(tmp_path / "snapshot", LogId.ZERO)
 
     assert (damage_in(machine) is not None) == (end == "damage")
 

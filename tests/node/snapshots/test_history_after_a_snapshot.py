@@ -191,15 +191,13 @@ async def test_a_stop_leaves_a_small_log_whole_and_in_one_file(start, tmp_path):
 
 @pytest.mark.parametrize("cause", ["retention", "size", "purged"])
 async def test_any_other_stop_begins_a_new_file_of_the_log(start, tmp_path, cause):
-    sections = {
-        "retention": {"history": HOUR},
-        "size": {"snapshot": SnapshotSection(min_log_bytes=500)},
-        "purged": {},
-    }
-    node = await start("a", wallet(1), is_shared=False, **sections[cause])
+    history = HOUR if cause == "retention" else HistorySection()
+    node = await start("a", wallet(1), is_shared=False, history=history)
     if cause == "purged":
         await add_snapshots(node, 2)
-    result = await node.propose(b"1".zfill(1000))
+    result = await node.propose(b"1")
+    if cause == "size":
+        purger_of(node).min_log_bytes = core_of(node).log.bytes_since(0)
 
     await node.stop()
 

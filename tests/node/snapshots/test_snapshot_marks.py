@@ -98,6 +98,15 @@ async def test_a_caller_whose_mark_a_rebuild_has_passed_appends_another(start, s
     assert (await taking).last_included.index == 1
 
 
+async def test_all_hosts_take_a_snapshot_that_a_caller_has_asked_for(start, script):
+    machine = script.machine()
+    nodes = [await start(name, machine) for name in "ab"]
+
+    await add_snapshots(nodes[0])
+
+    assert sorted(script.saves) == ["a", "b"]
+
+
 async def test_a_temporary_node_takes_only_the_snapshots_that_it_asks_for(start, script):
     machine = script.machine()
     host = await start("host", machine)
@@ -262,14 +271,17 @@ async def test_a_snapshot_that_was_not_uploaded_is_offered_again_without_a_new_s
     with pytest.raises(CommitLogError):
         await add_snapshots(node)
     allow_uploads(node)
+    servers = core_of(node).log.store.servers
+    trimmed_before = servers.trimmed
 
     await node.take_snapshot()
 
     assert len(script.saves) == 3
+    assert servers.trimmed > trimmed_before
     assert await published(node) == [3, 2]
 
 
-async def test_a_required_snapshot_stays_due_until_it_is_uploaded(start, script):
+async def test_a_required_snapshot_stays_due_until_it_is_uploaded(start, script, caplog):
     node = await start("a", script.machine())
     await add_snapshots(node, 2)
     await node.propose(b"1")
@@ -277,6 +289,7 @@ async def test_a_required_snapshot_stays_due_until_it_is_uploaded(start, script)
 
     await core_of(node).snapshotter.require(3)
     assert await published(node) == [2, 1]
+    assert "no snapshot was taken, the log is kept" in caplog.text
     allow_uploads(node)
 
     await until_async(lambda: core_of(node).snapshot_schedule.reason() is None)

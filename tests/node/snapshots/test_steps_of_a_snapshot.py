@@ -61,6 +61,29 @@ async def test_only_the_work_after_the_state_was_pinned_is_left_to_replay(start,
     assert core.snapshotter.replay_s == pytest.approx(1)
 
 
+async def test_a_built_in_machine_pins_its_state_while_no_chunk_can_be_applied(start):
+    async def note_and_generate(*arguments):
+        is_locked.append(core_of(node).manager.applying.locked())
+        return await generate(*arguments)
+
+    node = await start("a", "file", is_shared=False)
+    generate = machine_of(node).generate_snapshot_data
+    machine_of(node).generate_snapshot_data = note_and_generate
+    is_locked = []
+
+    await add_snapshots(node, command=b"")
+
+    assert is_locked == [True]
+
+
+async def test_a_snapshot_leaves_no_scratch_directory(start, tmp_path):
+    node = await start("a", wallet(1), is_shared=False)
+
+    await add_snapshots(node)
+
+    assert [*tmp_path.glob("a/snapshots/*")] == [snapshots_of(node)[0].directory]
+
+
 # Reuse
 
 

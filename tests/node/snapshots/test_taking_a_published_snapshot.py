@@ -1,6 +1,7 @@
 """When a host downloads a published snapshot, and what it knows and keeps afterwards."""
 
 import asyncio
+import shutil
 
 import pytest
 from node.scripted_snapshots import noted_answers, stored
@@ -89,6 +90,23 @@ async def test_nothing_is_adopted_while_a_new_state_is_filled(hosts):
         await core_of(adopter).snapshotter.adopt_published()
 
     assert stored(adopter) == []
+
+
+async def test_downloads_that_displace_the_newest_snapshot_take_its_place(hosts, tmp_path):
+    taker, adopter = hosts
+    snapshotter = core_of(adopter).snapshotter
+    await publish(taker, adopter)
+    await snapshotter.adopt_published()
+    for _ in range(2):
+        metadata = await publish(taker, adopter)
+    shutil.copytree(
+        tmp_path / "taker/snapshots", tmp_path / "adopter/snapshots", dirs_exist_ok=True
+    )
+
+    await snapshotter.trim()
+
+    assert stored(adopter) == [3, 2]
+    assert snapshotter.newest.regular.metadata == metadata
 
 
 @pytest.mark.parametrize("is_compared", [False, True])

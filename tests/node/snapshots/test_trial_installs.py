@@ -232,7 +232,8 @@ async def test_an_attribute_that_a_snapshot_loses_is_named(start, caplog):
             self.commands = 0
 
         def apply(self, command):
-            self.commands += command == b"add 7"
+            if command == b"add 7":  # which the loader's trial does not send
+                self.commands += 1
             return super().apply(command)
 
     node = await start("a", Counting, is_shared=False)
