@@ -152,3 +152,18 @@ async def test_a_scan_for_a_snapshot_notices_a_missing_row(node):
 
     with state.pinned() as rows, pytest.raises(CorruptionError, match="a scan finds"):
         list(complete_rows(rows))
+
+
+@pytest.mark.parametrize("raises_another", [False, True])
+async def test_a_failed_read_ends_an_evaluation_whose_code_has_caught_it(node, raises_another):
+    def read_carelessly(evaluation):
+        with suppress(CorruptionError):
+            evaluation.rows.get(b"needle")
+        if raises_another:
+            raise KeyError("a consequence")
+
+    state = application_of(node).state
+    break_reads(node)
+
+    with state.pinned() as rows, pytest.raises(CorruptionError, match="damaged row"):
+        state.evaluate(state.new_evaluation(), [], (0, 0), read_carelessly, rows)

@@ -282,3 +282,16 @@ async def test_timers_that_fill_batches_do_not_make_a_command_wait_for_their_who
 
     async with asyncio.timeout(20):
         assert await log.write("a") == 1
+
+
+async def test_an_evaluation_finds_the_due_timers_of_its_own_view_after_a_later_commit(log):
+    await log.schedule_due(["timer 1", "timer 2"])
+    state = application_of(log.node).state
+    times = log.node._core.clock.stamp()
+
+    with state.pinned() as rows:
+        await log.write("a")
+        runs.clear()
+        state.evaluate(state.new_evaluation(), [b""], times, rows=rows)
+
+    assert runs == ["timer 1", "timer 2"]

@@ -1,8 +1,12 @@
-"""The parts that mirror a node's state get every applied entry once, and in order."""
+"""The parts of a node that follow its applied entries learn of each one in time."""
 
 from __future__ import annotations
 
+import asyncio
+from datetime import timedelta
+
 import pytest
+from support.applications import Inventory
 from support.counter import InMemory
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
@@ -26,3 +30,26 @@ async def test_a_listener_gets_each_entry_before_its_caller_is_answered(tmp_path
             await callers[command]
 
     assert heard == [(b"a", False), (b"b", False)]
+
+
+async def test_a_wait_for_an_index_ends_when_its_entry_is_applied(tmp_path):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
+        node = await cluster.start(InMemory)
+        next_index = node.last_applied.index + 1
+        waiting = asyncio.ensure_future(node._core.progress.wait_applied(next_index))
+        await asyncio.sleep(0)
+
+        await node.propose(b"a")
+
+        await asyncio.wait_for(waiting, 0.1)
+
+
+async def test_the_timers_wake_up_for_a_deadline_that_an_entry_has_set(tmp_path):
+    async with Cluster(tmp_path, VirtualStore) as cluster:
+        node = await cluster.start(Inventory)
+        await node.execute(Inventory.add, "tea", 5)
+        await node.execute(Inventory.reserve, "order", "tea", 2, timedelta(seconds=0.1))
+
+        await asyncio.sleep(0.3)
+
+        assert await node.query(Inventory.free, "tea") == 5
