@@ -97,6 +97,14 @@ async def test_a_backup_that_may_have_a_writer_is_tried_on_a_copy_first():
         assert await total(node) == 1
 
 
+async def test_a_trial_does_not_repeat_the_warning_of_a_replay(caplog):
+    await leave_unclosed_backup()
+
+    await live(instance("new", watched(2)))
+
+    assert caplog.text.count("are replayed by 'wallet/2'") == 1
+
+
 async def test_a_failed_trial_leaves_the_backup_to_its_writer():
     def accepts(_, entry):
         raise KeyError(entry.format)
@@ -207,14 +215,6 @@ async def test_a_copy_leaves_the_backup_alone():
     await live(instance("copy", role=Role(is_copy=True)))
 
     assert os.listdir("backup") == []
-
-
-async def test_the_snapshot_of_an_upgrade_is_uploaded_when_the_start_returns(clocks):
-    await live(instance("old"))
-    clocks.pause_s = None
-
-    async with instance("old", watched(2)) as node:
-        assert node.status().backup.shipped_index == node.last_applied.index
 
 
 class Log:

@@ -1,6 +1,7 @@
 """What a start has checked, cleaned and set when it returns, and how it ends early."""
 
 import asyncio
+import shutil
 from contextlib import suppress
 
 import pytest
@@ -14,7 +15,7 @@ from support.wallets import crash
 
 from dengine_sm import Node, NodeBuilder, NodeConfig, NotRunningError, Survives
 from dengine_sm._base.clock import ManualClock, SystemClock
-from dengine_sm.config import BackupSection, LogSection, NodeSection
+from dengine_sm.config import BackupSection, LogSection, NodeSection, SnapshotSection
 from dengine_sm.errors import (
     DataLossError,
     DEngineError,
@@ -274,3 +275,38 @@ async def test_hosts_with_reproducible_snapshots_compare_them(host):
         await first.take_snapshot()
 
     await until_async(lambda: core_of(first).log.divergence)
+
+
+async def test_a_host_trims_its_local_snapshots_once_it_has_caught_up(host, tmp_path):
+    node = await host("a", watched())
+    for _ in range(3):
+        await node.propose(b"1")
+        await node.take_snapshot()
+        shutil.copytree(tmp_path / "a" / "snapshots", tmp_path / "all", dirs_exist_ok=True)
+    await crash(node)
+    shutil.copytree(tmp_path / "all", tmp_path / "a" / "snapshots", dirs_exist_ok=True)
+
+    restarted = await host("a", watched())
+
+    kept = core_of(restarted).manager.snapshots.list()
+    assert [snapshot.metadata.last_included.index for snapshot in kept] == [3, 2]
+
+
+# Work in the background
+
+
+async def test_a_started_node_takes_snapshots_by_itself(tmp_path):
+    async with quick_node(watched(), tmp_path, snapshot=SnapshotSection(min_log_bytes=1)) as node:
+        await node.propose(b"1")
+
+        await until_async(lambda: node.status().snapshot, interval_s=1)
+
+
+async def test_started_hosts_know_of_each_other_and_compare_their_answers(host):
+    first = await host("a", watched())
+    await host("b", watched(accepts=lambda *_: False))
+
+    await first.propose(b"1")
+
+    assert await core_of(first).snapshotter.turns.has_other_host()
+    await until_async(lambda: core_of(first).log.divergence, interval_s=1)

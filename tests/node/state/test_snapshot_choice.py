@@ -9,6 +9,7 @@ import pytest
 from node.watched_wallets import host as host
 from node.watched_wallets import manager_of as manager_of
 from node.watched_wallets import quick_node, source_of, watched
+from support.nodes import node_on, put
 from support.wallets import Wallet, crash, total
 
 from dengine_sm import LogId, SnapshotError, Survives
@@ -226,6 +227,27 @@ async def test_a_version_that_was_raised_without_an_entry_counts_from_the_snapsh
     await manager.open()
 
     assert manager.custom.versions.current == "wallet/2"
+
+
+async def test_a_snapshot_tells_the_version_of_the_entries_after_it(tmp_path, manager_of):
+    async with quick_node(in_memory(2), tmp_path) as node:
+        await write_snapshots(node, 1)
+    manager = await manager_of(in_memory(2))
+    manager.directory.expect("wallet", "wallet/1")
+
+    await manager.open()
+
+    assert manager.custom.versions.current == "wallet/2"
+
+
+async def test_a_custom_machine_does_not_load_the_rows_of_its_namesake(tmp_path, manager_of):
+    async with node_on(tmp_path, "memory") as node:
+        await put(node, 0, 1)
+        await node.take_snapshot()
+    manager = await manager_of(in_memory(snapshot_format="kv/3", has_key_value_commands=False))
+
+    with pytest.raises(ConfigError, match="holds the data of the built-in format"):
+        await manager.open()
 
 
 # A shared log
