@@ -160,7 +160,7 @@ class MachineOnEngine(BaseStateMachine):
                 destroy()
 
             incoming = self.__handover.incoming
-            empty_directory(self.directory, keep=incoming and incoming.directory)
+            empty_directory(self.directory, keep=incoming.directory if incoming else None)
 
     def __disown_rows(self) -> None:
         """Delete the row `STATE`, so that a half-destroyed state reports `LogId.ZERO`.

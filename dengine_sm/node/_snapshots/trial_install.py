@@ -114,12 +114,12 @@ class Trials:
         deleted them.
         """
         async with self._manager.applying:
-            len_before = await in_thread(length_of, live := self._manager.machine)
+            live = self._manager.machine
+            len_before = await in_thread(length_of, live)
             await _start(machine)
             try:
-                len_after, new_len = [
-                    await in_thread(length_of, instance) for instance in (live, machine)
-                ]
+                len_after = await in_thread(length_of, live)
+                new_len = await in_thread(length_of, machine)
             except asyncio.CancelledError:
                 await in_thread(machine.stop)
                 raise
@@ -221,7 +221,8 @@ async def _install(
     copy = snapshot.directory
     has_one_file = len(await in_thread(os.listdir, copy)) == 2  # the second file is the metadata
     if not (has_one_file and loads_verified_copy(machine)):
-        make_directory(copy := scratch / "snapshot")
+        copy = scratch / "snapshot"
+        make_directory(copy)
         await in_thread(snapshot.copy_to, copy)
 
     empty_len = await in_thread(length_of, machine)
@@ -246,9 +247,8 @@ async def _install(
         # The adapter sets `last_applied` itself, so the check of that id above does not show that
         # the author's `load` works. So the loaded state is saved again, and compared.
         loaded_checksum = await _checksum_of(machine, scratch / "again")
-        if loaded_checksum != metadata.checksum and loaded_checksum == await _when_empty(
-            machine, scratch / "empty"
-        ):
+        has_changed = loaded_checksum != metadata.checksum
+        if has_changed and loaded_checksum == await _when_empty(machine, scratch / "empty"):
             raise SnapshotError(
                 "after load, save writes the empty state: load has no effect on it. Or the saved "
                 "state was empty too, but gave other bytes than a new one"
