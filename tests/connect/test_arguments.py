@@ -1,11 +1,13 @@
 """The keywords of `connect` are checked, and reach the configuration of the node."""
 
 import math
+import sys
 import threading
 from datetime import UTC, datetime
 
 import attrs
 import pytest
+from loader.toy_plugins import install
 from support.sums import Sum
 from support.urls import Counter
 from support.urls import url as url
@@ -178,6 +180,17 @@ def test_backend_chooses_the_storage(where):
     assert directory.config.state_machine == StateMachineSection("sqlite")
 
 
+def test_backend_cannot_name_a_machine(tmp_path, monkeypatch):
+    install(tmp_path, "counting", imports="from support.urls import Counter")
+    points = tmp_path / "toy_counting-1.0.dist-info" / "entry_points.txt"
+    points.write_text("[dengine_sm]\ncounting = toy_counting:Counter\n")
+    monkeypatch.syspath_prepend(tmp_path)
+
+    with pytest.raises(ConfigError, match="observed the Machine 'counting'"):
+        settings_of(backend="counting")
+    del sys.modules["toy_counting"]
+
+
 def test_backend_may_repeat_the_configured_storage():
     section = StateMachineSection(storage="sqlite")
 
@@ -193,6 +206,7 @@ def test_create_false_refuses_to_begin_without_data(data):
         pass
 
     assert not (data / "CLUSTER_ID").exists()
+    assert directory_of(create=False).config.node.require_data
 
 
 def test_create_false_creates_no_shared_log_but_may_create_its_cache(url):
@@ -218,6 +232,16 @@ def test_the_target_of_a_backup_does_not_depend_on_a_later_working_directory(tmp
     assert directory_of(backup="./copy").config.backup == BackupSection(target=target)
     assert directory_of(backup=section).config.backup == attrs.evolve(section, target=target)
     assert directory_of(backup=False).config.backup == BackupSection(target=False)
+
+
+def test_a_backup_can_only_be_read_and_keeps_its_place(tmp_path):
+    (tmp_path / "copy").mkdir()
+    with connect(Counter, "./data", backup="./copy") as service:
+        service.execute(Counter.add)
+
+    with pytest.raises(ConfigError, match="is a backup, expected a data directory"):
+        connect(Counter, "./copy")
+    assert directory_of("./copy", readonly=True).read_backup.text == str(tmp_path / "copy")
 
 
 def test_the_retention_comes_from_the_keyword_or_the_configuration():

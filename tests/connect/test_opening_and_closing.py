@@ -127,22 +127,30 @@ def test_only_a_reader_that_follows_a_shared_log_has_to_be_closed(new, process, 
     assert process.at_exit == [of_log._opener.close]
 
 
-def test_a_task_that_runs_at_a_close_sends_its_command_without_opening_again(new, monkeypatch):
+@pytest.mark.parametrize("steps_down_first", [False, True])
+def test_a_task_that_runs_at_a_stop_sends_its_command_to_the_same_node(
+    new, monkeypatch, steps_down_first
+):
     connection = new(Plain)
     is_running = threading.Event()
     counts = []
 
-    def add_during_the_close():
+    def add_during_the_stop():
         is_running.set()
         until(lambda: core.runner._is_finishing)
+        assert worker_state(connection).node is node
         counts.append(connection.execute(Plain.add))
 
-    monkeypatch.setitem(STEPS, "add", add_during_the_close)
+    monkeypatch.setitem(STEPS, "add", add_during_the_stop)
     connection.open()
-    core = core_of(worker_state(connection).node)
+    node = worker_state(connection).node
+    core = core_of(node)
     connection.execute(Plain.begin, "add")
     assert is_running.wait(120)
 
+    if steps_down_first:
+        connection._opener.dispatcher().call_soon(worker_state(connection).leave.set)
+        until(core.stopped.is_set)
     connection.close()
 
     assert counts == [1]
@@ -152,14 +160,19 @@ def test_a_task_that_runs_at_a_close_sends_its_command_without_opening_again(new
 # Serving
 
 
-def test_the_last_call_of_serve_that_ends_closes_the_connection(new):
-    connection = new()
+def test_only_the_last_call_of_serve_that_ends_stops_the_node_and_its_tasks(new, monkeypatch):
+    connection = new(Plain)
+    has_run = threading.Event()
+    monkeypatch.setitem(STEPS, "note", has_run.set)
 
     with connection.serve():
         node = worker_state(connection).node
         assert node.status().running
         with connection.serve():
             pass
+
+        connection.execute(Plain.begin, "note")
+        assert has_run.wait(120)
         assert worker_state(connection).node is node
 
     assert not is_open(connection)
@@ -407,3 +420,43 @@ def test_a_reader_lets_go_of_its_storage_before_a_fork_or_else_the_child_runs_no
     assert worker_state(beside).own.may_run_node is runs_hooks
     assert worker_state(elsewhere).own.may_run_node
     assert (parents in process.never_finalized) is not runs_hooks
+
+
+def test_local_queries_let_go_of_the_storage_before_a_fork_and_at_a_close(new, process):
+    new(Counter, backend="sqlite").execute(Counter.add)
+    standby = new(Counter)
+    standby.open()
+    reading = new(Counter, readonly=True)
+    for connection in (standby, reading):
+        assert connection.query(Counter.read) == 1
+    local = standby._opener.dispatcher().local
+    reader = reading._opener.reader()
+    assert local.has_plugin_open
+    assert reader.has_plugin_open
+
+    reading.close()
+    process.fork()
+
+    assert not local.has_plugin_open
+    assert not reader.has_plugin_open
+
+
+def test_a_child_keeps_a_connection_that_its_parent_closes_from_being_finalized(
+    new, process, tmp_path
+):
+    class Forking(Sum):
+        def save(self, path):
+            if self.total and not process.never_finalized:
+                process.fork()
+            super().save(path)
+
+    with new(where=tmp_path / "closed before"):
+        pass
+    connection = new(Forking)
+    connection.execute(b"add 1")
+    parents = connection._opener.dispatcher()
+
+    connection.close()
+
+    assert process.never_finalized == [parents]
+    process.never_finalized.clear()  # it is closed already

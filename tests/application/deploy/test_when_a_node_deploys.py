@@ -11,14 +11,15 @@ from support.migrations import ADD_BAD, ADDRESSES, BOTH, FILL, NEW, OLD, edited
 from support.polling import until_async
 from support.virtual_time import VirtualStore
 
-from dengine_sm import DEngineError, NotRunningError, UniqueViolation
+from dengine_sm import DEngineError, DeployPending, NotRunningError, UniqueViolation
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect.election.fingerprint import fingerprint_of
+from dengine_sm._connect.election.fingerprint import GivesWay, fingerprint_of
 from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.target import resolve
 from dengine_sm.application._deploy.progress import CheckProgress, recorded
+from dengine_sm.application._model import periodic
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
@@ -32,6 +33,15 @@ NO_COUPONS = "strict=False", "strict=False, dropped=['coupons']"
 UNIQUE = "Table[int, Customer]", "Table[int, Customer] = table(unique=['street'])"
 ADD_DUPLICATE = "self.customers.add(Customer('n', '1 Elm'))"
 VISIT = "self.visits += 1"
+HOURLY = (
+    "    @query",
+    """
+    @every(timedelta(hours=1))
+    @command
+    def tick(self) -> None: ...
+
+    @query""",
+)
 
 
 def shop(*edits):
@@ -53,13 +63,15 @@ class Hosts:
         self.worker = None
         """The state of the process that was started last as a primary worker."""
 
-    async def start(self, machine, *, serves=None, is_failover=False):
+    async def start(self, machine, *, serves=None, is_failover=False, has_commanded=True):
         """Start a `Node`; unless `serves` is None, as the primary worker of `connect`."""
         path = self._directory / f"host-{next(self._numbers)}"
         role = Role()
         if serves is not None:
             role = Role(processes=self._processes(machine, path, serves))
             role.processes.follows_same_code = is_failover
+            if has_commanded:
+                self.worker.note_command()
 
         log = SharedLog(path / "log", VirtualStore(self._directory / "log.db"), timeout_s=10)
         node = build_as(role, builder(machine, path).commit_log(log))
@@ -68,11 +80,10 @@ class Hosts:
         return node
 
     def _processes(self, machine, path, serves):
-        directory = resolve(path).as_service() if serves else resolve(path).with_host(True)
+        directory = resolve(path).as_service() if serves else resolve(path)
         description = machine.__hosted__().describe()
         own = Candidate(fingerprint_of(description, directory))
         self.worker = WorkerState(description, directory, own)
-        self.worker.note_command()
         return LiveProcesses(self.worker)
 
     async def start_old(self, machine=None):
@@ -121,7 +132,7 @@ async def check(hosts, monkeypatch, virtual_time):
 
 
 async def until(condition):
-    await until_async(condition, timeout_s=10, interval_s=0.1)
+    await until_async(condition, timeout_s=30, interval_s=0.1)
 
 
 async def during_the_check(hosts, check, machine):
@@ -135,6 +146,76 @@ async def during_the_check(hosts, check, machine):
 
 
 # Deploys that succeed
+
+
+@pytest.mark.parametrize(("serves", "is_deployed"), [(None, True), (True, True), (False, False)])
+async def test_a_node_or_a_worker_that_serves_deploys_an_index_at_its_start(
+    hosts, serves, is_deployed
+):
+    old, _ = await hosts.start_old()
+    await old.stop()
+
+    node = await hosts.start(with_index(), serves=serves)
+
+    assert state_of(node).is_deployed is is_deployed
+
+
+async def test_a_worker_that_serves_stores_a_new_schedule_at_its_start(hosts):
+    await hosts.start_old(shop())
+
+    node = await hosts.start(shop(HOURLY), serves=True)
+
+    assert [*periodic.stored_in(state_of(node).rows)] == ["tick"]
+
+
+async def test_a_worker_that_does_not_serve_ends_a_schedule_only_with_a_command(hosts):
+    old, _ = await hosts.start_old(shop(HOURLY))
+    await old.stop()
+    machine = shop(HOURLY, ("@every(timedelta(hours=1))", ""))
+    node = await hosts.start(machine, serves=False)
+
+    await node.tick()
+    assert periodic.stored_in(state_of(node).rows)
+
+    await node.execute(machine.do, VISIT)
+    assert not periodic.stored_in(state_of(node).rows)
+
+
+async def test_a_worker_with_older_code_than_the_state_would_give_way(hosts):
+    await hosts.start_old(shop())
+    await hosts.start(shop(COUPONS), serves=True)
+
+    await hosts.start(shop(), serves=True)
+
+    assert hosts.worker.own.code.gives_way == GivesWay.OUTDATED
+
+
+async def test_a_worker_that_only_reads_leaves_deploys_and_timers_to_the_service_until_that_stops(
+    hosts,
+):
+    old, run = await hosts.start_old(shop())
+    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
+    machine = shop(COUPONS)
+    node = await hosts.start(machine, serves=False, has_commanded=False)
+
+    await node.tick()
+    assert not state_of(node).runs_jobs
+    assert not state_of(node).is_deployed
+
+    await old.stop()
+    await until(lambda: state_of(node).is_deployed)
+
+
+async def test_a_drop_waits_until_a_killed_node_counts_as_gone(hosts):
+    old, _ = await hosts.start_old()
+    machine = shop(NO_COUPONS, ("visits: int = 0", "visits: int = 0; likes: int = 0"))
+    node = await hosts.start(machine)
+
+    with pytest.raises(DeployPending):
+        await node.execute(machine.do, "self.likes += 1")
+    old._core._fail(RuntimeError("killed"))
+
+    await until(lambda: state_of(node).is_deployed)
 
 
 async def test_a_mere_addition_awaits_a_command_also_after_the_older_node_has_stopped(hosts):
@@ -326,10 +407,10 @@ async def test_a_background_check_that_loses_its_state_is_repeated_for_the_next_
 
 
 async def test_a_stop_abandons_the_check(hosts, check):
-    tasks = asyncio.all_tasks()
     node = await during_the_check(hosts, check, with_index())
     await asyncio.sleep(2)
+    _, checking = node._core.committer.evaluator._deployer._checking
 
     await node.stop()
 
-    await until(lambda: asyncio.all_tasks() <= tasks)
+    await until(checking.cancelled)

@@ -4,13 +4,15 @@ import asyncio
 import stat
 
 import pytest
-from connect.stepped_workers import code, soon
+from connect.stepped_workers import Check, code, soon
 from connect.stepped_workers import host as host
 from support.polling import skip_time
 from support.sums import Sum
 
 from dengine_sm import NotRunningError
+from dengine_sm._connect.election.fingerprint import GivesWay
 from dengine_sm._connect.election.peers import receive, send
+from dengine_sm.config import HistorySection
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._embedded.writer import FileLog
@@ -69,6 +71,9 @@ async def test_a_start_replaces_what_a_killed_primary_worker_has_left(host):
     folder.chmod(0o755)
     for name in ("node", "lanes", "peers", "process-1-dead"):
         (folder / name).touch()
+    earlier = folder.with_name(".connect-earlier")  # of an unfinished change of the user
+    earlier.mkdir()
+    (earlier / "kept").touch()
     worker = host.worker()
     changed = worker.state.changed
 
@@ -77,6 +82,7 @@ async def test_a_start_replaces_what_a_killed_primary_worker_has_left(host):
     assert changed.is_set()
     assert sockets_of(host) == {"node", "lanes", "peers"}
     assert not (folder / "process-1-dead").exists()
+    assert (folder / "kept").exists()
     assert worker.state.membership.count() == 1
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
@@ -120,14 +126,16 @@ async def test_a_challenged_worker_saves_and_pauses_and_can_serve_again(host):
     assert not worker.state.own.is_superseded
 
 
-async def test_a_start_ends_an_earlier_failure(host):
+async def test_a_start_ends_an_earlier_failure_and_the_check_of_the_deploy(host):
     worker = host.worker()
     await worker.tries_to_start()
     worker.part.error = None
+    check = worker.state.preparation = Check()
 
     await worker.start()
 
     assert worker.state.own.failure is None
+    assert check.is_ended
 
 
 async def test_the_other_workers_see_who_holds_the_lock_during_a_start(host):
@@ -153,6 +161,31 @@ async def test_a_primary_worker_without_a_file_gets_three_seconds_to_return(host
     assert worker.state.have_other_schema()
     worker.clock.advance(0.001)
     assert not worker.state.have_other_schema()
+
+
+@pytest.mark.parametrize("is_host", [None, True])
+async def test_an_election_runs_the_node_until_its_close_and_counts_a_host_as_commanding(
+    host, is_host
+):
+    worker = host.worker(code(has_commanded=False), host=is_host)
+    running = asyncio.create_task(worker.election.run())
+    node = await soon(lambda: worker.state.node)
+    assert worker.state.own.code.has_commanded is bool(is_host)
+
+    worker.election.close()
+    await running
+
+    assert core_of(node).stopped.is_set()
+
+
+async def test_a_start_stores_the_retention_and_tells_the_others_of_a_rollback(host):
+    history = HistorySection(max_age_s=60)
+    own = code(is_served=True, gives_way=GivesWay.OUTDATED)
+
+    await host.worker(own, history=history).start()
+
+    assert host.directory.stored_history() == history
+    assert host.worker().state.gave_way_ns() == own.loaded_ns
 
 
 # Failures

@@ -3,12 +3,13 @@
 import shutil
 
 import pytest
-from connect.stepped_workers import code
+from connect.stepped_workers import code, soon
 from connect.stepped_workers import host_on_url as host_on_url
 from support.sums import Hundreds
 from support.urls import url as url
 
 from dengine_sm import ConfigError, DEngineError
+from dengine_sm.config import HistorySection
 from dengine_sm.node._internal import core_of
 
 
@@ -57,3 +58,14 @@ async def test_the_temporary_node_of_a_client_runs_only_the_deployed_version(hos
 
     with pytest.raises(ConfigError, match="deploy that version first"):
         await host_on_url.worker(machine=Hundreds, is_temporary=True).start()
+
+
+async def test_a_new_cache_gets_the_retention_that_the_log_remembers(host_on_url):
+    history = HistorySection(max_age_s=60)
+    host_on_url.directory.store_history(history)
+    await run_and_stop(host_on_url.worker(), b"add 1")
+    shutil.rmtree(host_on_url.directory.path)
+
+    await host_on_url.worker().start()
+
+    await soon(lambda: host_on_url.directory.stored_history() == history)
