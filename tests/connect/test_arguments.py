@@ -235,9 +235,7 @@ def test_the_target_of_a_backup_does_not_depend_on_a_later_working_directory(tmp
 
 
 def test_a_backup_can_only_be_read_and_keeps_its_place(tmp_path):
-    (tmp_path / "copy").mkdir()
-    with connect(Counter, "./data", backup="./copy") as service:
-        service.execute(Counter.add)
+    (tmp_path / "copy" / "branches" / "00000001").mkdir(parents=True)
 
     with pytest.raises(ConfigError, match="is a backup, expected a data directory"):
         connect(Counter, "./copy")
