@@ -3,13 +3,16 @@
 import asyncio
 import shutil
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
+from support.applications import Inventory
 from support.kv_machines import snapshot_of
 from support.nodes import JournalEngine
 
 from dengine_sm import Entry, LogId
 from dengine_sm._identity import create_identity
+from dengine_sm.application import Application
 from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
@@ -108,8 +111,9 @@ def test_a_repeated_start_or_stop_does_not_reach_the_engine(start):
     assert calls_of(machine) == ["open", "close"]
 
 
-def test_a_start_creates_a_missing_directory(start):
-    machine = start(OnDisk)
+@pytest.mark.parametrize("create", [KeyValueStateMachine, partial(Application, Inventory)])
+def test_a_start_creates_a_missing_directory(start, create):
+    machine = start(OnDisk, machine_class=create)
     machine.stop()
     shutil.rmtree(machine.directory)
 
