@@ -45,6 +45,12 @@ def custom(format, survives=Survives.NOTHING, readable=(), name="wallet"):
     return source_of(watched(1, survives, has_key_value_commands=False, **formats), name)
 
 
+def test_a_directory_of_this_release_needs_no_migration(tmp_path):
+    directory = recorded(tmp_path, "wallet", "wallet/1")
+
+    assert not check_directory(directory, custom("wallet/1"), embedded(directory))
+
+
 def test_a_moved_directory_is_refused(tmp_path):
     directory = recorded(tmp_path, "wallet", "wallet/1")
     write_file(tmp_path / "MOVED", b"has moved")

@@ -1,7 +1,7 @@
 """What an upgrade appends, which snapshots it takes or loads, and what the old hosts do."""
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 import pytest
 from node.snapshotting_nodes import Prompt, published
@@ -152,23 +152,70 @@ async def old_host(host, name="old", machine=None, role=SERVICE):
     return node
 
 
-async def test_the_new_version_continues_from_the_last_state_of_the_old_one(host):
-    async def write():
-        with suppress(NotRunningError, ProposalOutcomeUnknown):
-            while True:
-                acknowledged.append(await old.propose(b"5000"))
-                await asyncio.sleep(0.02)
+def never_replaying():
+    """Return a version 2 that fails on any command of version 1."""
+
+    def accepts(_, entry):
+        assert entry.format == "wallet/2"
+        return True
+
+    return in_memory(2, accepts=accepts)
+
+
+async def test_the_new_version_continues_from_the_last_state_of_the_old_one(host, monkeypatch):
+    async def commit_after_the_rehearsal(log, after):
+        await ask_for_snapshot(log, after)
+        await old.propose(b"5000")
 
     old = await old_host(host)
-    acknowledged = []
+    ask_for_snapshot = SharedLog.ask_for_snapshot
+    monkeypatch.setattr(SharedLog, "ask_for_snapshot", commit_after_the_rehearsal)
 
-    new, _ = await asyncio.gather(host("new", in_memory(2)), write())
+    new = await host("new", never_replaying())
 
-    assert await total(new) == 5000 + 5000 * len(acknowledged)
+    assert await total(new) == 10_000
+    assert await core_of(new).log.version_entries() == {2: Change("wallet/1", "wallet/2")}
+    await core_of(old).stopped.wait()
     assert isinstance(core_of(old).failure, UpgradeRequiredError)
-    assert list((await core_of(new).log.version_entries()).values()) == [
-        Change("wallet/1", "wallet/2")
-    ]
+
+
+async def test_the_snapshot_of_an_old_host_that_stops_meanwhile_is_loaded(host, monkeypatch):
+    async def stop_first(log, *arguments):
+        await old.stop()
+        return await is_any_alive(log, *arguments)
+
+    old = await old_host(host)
+    is_any_alive = SharedLog.is_any_alive
+    monkeypatch.setattr(SharedLog, "is_any_alive", stop_first)
+
+    assert await total(await host("new", never_replaying())) == 5000
+
+
+async def test_after_a_failed_rehearsal_the_version_entry_precedes_any_replay(host):
+    async def save(self, *arguments):
+        if not await core_of(old).log.version_entries():
+            raise SnapshotError("no room")
+        return await Wallet.generate_snapshot_data(self, *arguments)
+
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
+
+    new = await host("new", never_replaying())
+
+    assert await total(new) == 5000
+    assert await core_of(new).log.version_entries() == {1: Change("wallet/1", "wallet/2")}
+
+
+async def test_a_replayed_state_gives_way_to_an_old_host_that_comes_back(host, monkeypatch):
+    async def restart_first(log, format):
+        monkeypatch.setattr(SharedLog, "name_version", name_version)
+        await host("old", watched(1))
+        await name_version(log, format)
+
+    await crash(await old_host(host, machine=watched(1)))
+    name_version = SharedLog.name_version
+    monkeypatch.setattr(SharedLog, "name_version", restart_first)
+
+    assert await total(await host("new", in_memory(2))) == 5000
 
 
 async def test_a_second_upgrade_also_replays_nothing(host):
@@ -330,3 +377,15 @@ async def test_an_older_version_does_not_join_a_log_without_entries(host):
 
     with pytest.raises(UpgradeRequiredError):
         await host("old", in_memory(1))
+
+
+async def test_a_version_that_release_0_4_has_raised_is_not_recorded_again(host):
+    old = await old_host(host)
+    await old.stop()
+    directory = core_of(old).directory
+    directory.use_state(directory.state, "wallet", "wallet/2", opened_by="wallet/2")
+
+    new = await host("old", in_memory(2))
+
+    assert await total(new) == 5000
+    assert await core_of(new).log.version_entries() == {}
