@@ -1,7 +1,10 @@
 """A follower of the log `embedded` gets each entry once, in order, and never an earlier time."""
 
 import asyncio
+import threading
+import time
 from contextlib import aclosing
+from types import SimpleNamespace
 
 import pytest
 from log.embedded_logs import append, opened
@@ -83,16 +86,24 @@ async def test_entries_that_are_appended_during_a_replay_come_once(log, monkeypa
     assert [entry.data for entry in entries] == [*COMMANDS, b"during", b"the replay", b"after it"]
 
 
-async def test_entries_are_announced_while_a_thread_syncs_them(log):
+async def test_entries_are_announced_while_a_thread_syncs_them(log, monkeypatch):
+    may_end = threading.Event()
+    monkeypatch.setattr("dengine_sm.log._embedded.writer.sync_data", lambda _: may_end.wait())
     batch = Batch()
     batch.add_many([b"a", b"b"])
 
     async with aclosing(log.follow(1)) as items:
         first = await waiting_follower(items)
-        await log.append(batch)
-        coming = await first
+        appending = asyncio.create_task(log.append(batch))
+        try:
+            coming = await first
+            last_index_during_sync = log.last_log_id.index
+        finally:
+            may_end.set()
         committed = await anext(items)
+        await appending
 
+    assert last_index_during_sync == 0
     assert isinstance(coming, Coming)
     assert isinstance(committed, Committed)
     assert committed.entries is coming.entries
@@ -115,6 +126,37 @@ async def test_the_event_loop_itself_writes_only_a_small_batch_and_never_beside_
         tasks.create_task(append(log, b"x" * size_bytes))
 
         assert isinstance(await first, first_item)
+
+
+@pytest.mark.parametrize(
+    ("sync_s", "cpu_s", "second_item"),
+    [(0.0005, 0, Committed), (0.002, 0, Coming), (0.002, 0.002, Committed), (1, 1, Coming)],
+)
+async def test_the_event_loop_leaves_writing_to_the_thread_after_a_slow_sync(
+    log, monkeypatch, sync_s, cpu_s, second_item
+):
+    now = SimpleNamespace(wall_s=100.0, cpu_s=100.0)
+
+    def sync(_fd):
+        now.wall_s += sync_s
+        now.cpu_s += cpu_s  # of another thread, which holds the GIL meanwhile
+
+    clocks = SimpleNamespace(
+        perf_counter=lambda: now.wall_s, process_time=lambda: now.cpu_s, time_ns=time.time_ns
+    )
+    monkeypatch.setattr("dengine_sm.log._embedded.writer.time", clocks)
+    monkeypatch.setattr("dengine_sm.log._embedded.writer.sync_data", sync)
+    monkeypatch.setattr("sys.getswitchinterval", lambda: 0.005)
+    log.may_block = True
+    await append(log, b"first")
+
+    async with aclosing(log.follow(2)) as items:
+        second = await waiting_follower(items)
+        await append(log, b"second")
+
+        assert isinstance(await second, second_item)
+
+    assert sum(log.syncs.counts) == 2
 
 
 async def test_a_close_ends_a_follower_that_waits(log):

@@ -17,7 +17,7 @@ from dengine_sm.log._header import MachineDescription
 from dengine_sm.log._outage import noted_cause
 from dengine_sm.log._records import Position
 from dengine_sm.log.contract import Batch
-from dengine_sm.log.store import Identity, Member, StoreUnavailableError
+from dengine_sm.log.store import Identity, Member, StoreFullError, StoreUnavailableError
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -167,7 +167,44 @@ async def test_a_tool_opens_a_log_that_is_being_filled_but_a_node_does_not(clust
         await cluster.open()
 
 
+@pytest.mark.parametrize("is_node", [False, True])
+async def test_only_a_node_of_the_logs_application_makes_room_to_open_it(cluster, is_node):
+    announce = cluster.store.announce
+
+    async def refuse_until_trimmed(member):
+        if not cluster.servers.trimmed:
+            raise StoreFullError("full")
+        await announce(member)
+
+    await cluster.start()
+    for _ in range(3):
+        await cluster.publish(await cluster.mark())
+    await cluster.aclose()
+    cluster.store.announce = refuse_until_trimmed
+
+    if is_node:
+        open_for_store(cluster)
+        await cluster.open()
+        assert await cluster.published() == [3, 2]
+    else:
+        with pytest.raises(StoreFullError):
+            await cluster.open()
+        assert await cluster.published() == [3, 2, 1]
+
+
 # Where a node begins
+
+
+async def test_a_seeded_log_begins_after_the_snapshot_of_another_log(cluster):
+    await cluster.open()
+    metadata, directory = cluster.snapshot(Position(0, 5), term=3)
+
+    await cluster.log.seed(metadata, directory)
+    await cluster.log.close()
+    await cluster.open()
+
+    assert await cluster.log.newest_published() == metadata
+    assert cluster.log.first_index == 6
 
 
 async def test_an_opened_log_stands_at_the_newest_published_snapshot(cluster):
@@ -192,6 +229,17 @@ async def test_the_clock_takes_over_the_elapsed_time_of_the_other_live_nodes(clu
     await cluster.open()
 
     assert (cluster.clock.elapsed_ms() >= 500_000) != is_own_entry
+
+
+async def test_a_log_that_is_opened_again_has_found_no_difference_of_answers(cluster):
+    await cluster.open()
+    cluster.log.answer_exchange().difference = "the answers differ"
+    assert cluster.log.divergence == "the answers differ"
+    await cluster.log.close()
+
+    await cluster.open()
+
+    assert cluster.log.divergence == ""
 
 
 # Servers that are out of reach

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+from contextlib import aclosing
 
 import pytest
 from log.scripted_cluster import ScriptedCluster, ends
@@ -113,6 +114,19 @@ async def test_before_a_version_entry_a_node_uploads_although_it_was_not_first(c
     assert await ends(begin_publishing(cluster, mark))
 
     assert await cluster.published() == [mark.index]
+
+
+async def test_publishing_does_not_wait_for_a_node_that_is_stuck_applying(tmp_path):
+    async with ScriptedCluster(tmp_path) as cluster:
+        await cluster.open()
+        await cluster.log.request_snapshot()
+        async with aclosing(cluster.log.follow(1)) as items:
+            await anext(items)
+
+            publishing = begin_publishing(cluster, cluster.log.position)
+
+            with pytest.raises(CommitLogError, match="no server delivers the log"):
+                await ends(publishing, 6)
 
 
 # The wait for a second checksum
