@@ -66,11 +66,10 @@ so two changes within this span may get the same time.
 """
 _READ_BLOCKS = 16
 _PIECE_BYTES = 1 << 19
-_BRIEF_BYTES, _BRIEF_S = 1 << 16, 0.001
-"""The limits for writing and syncing the log directly on the event loop, and not in a thread. The
-write must be smaller than `_BRIEF_BYTES`, and the previous sync must have taken less than
-`_BRIEF_S`.
-"""
+_BRIEF_BYTES = 1 << 16
+"""A write must be smaller than this to be done and synced on the event loop, not in a thread."""
+_BRIEF_S = 0.001
+"""The event loop writes and syncs the log itself only if the previous sync took less than this."""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -132,7 +131,8 @@ class FileLog:
 
     async def open(self, clock: LogClock, *, is_new: bool) -> None:
         """Open and recover; see `CommitLog.open`."""
-        self._clock, self._pid = clock, os.getpid()
+        self._pid = os.getpid()
+        self._clock = clock
         self._tell = asyncio.get_running_loop().call_soon_threadsafe
         self._worker = Worker("dengine-sm-log")
         try:
@@ -355,7 +355,9 @@ class FileLog:
             allow_envelopes(segment)
 
         count = len(batch.commands) if batch else 0
-        self._has_pieces |= not count
+        if not count:
+            self._has_pieces = True
+
         offset = segment.end
         frame = pack_frame(segment, offset, count, payload)
         end = offset + len(frame)
@@ -384,7 +386,8 @@ class FileLog:
         """Sync the frame just written, and record its end in SYNCED; a failure ends all writing."""
         synced = pack_synced(segment.first_index, end)
         try:
-            began_s, began_cpu_s = time.perf_counter(), time.process_time()
+            began_s = time.perf_counter()
+            began_cpu_s = time.process_time()
             sync_data(self._fd)
             self._sync_s = time.perf_counter() - began_s
             self.syncs.add(self._sync_s)
@@ -461,9 +464,12 @@ class FileLog:
         self._is_beginning = True
         with storage_errors(self.directory, "begin a file of the log"):
             segment = create_segment(self.directory, old.term, old.last_id, old.times)
-            fd, self._fd = self._fd, os.open(segment.path, os.O_RDWR)
-            os.close(fd)
-            self._reserved, self._place = segment.end, (str(segment.path), os.fstat(self._fd))
+            old_fd = self._fd
+            self._fd = os.open(segment.path, os.O_RDWR)
+            os.close(old_fd)
+
+            self._place = str(segment.path), os.fstat(self._fd)
+            self._reserved = segment.end
             self._segments.append(segment)
         self._is_beginning = False
         return segment
