@@ -81,7 +81,8 @@ def _send(
         for file in files:
             status = os.fstat(file.fileno())
             member = tarfile.TarInfo(Path(file.name).name)
-            member.size, member.mtime = status.st_size, int(status.st_mtime)
+            member.size = status.st_size
+            member.mtime = int(status.st_mtime)
             yield member.tobuf(tarfile.GNU_FORMAT)
 
             digest = new_hash()
@@ -127,7 +128,8 @@ def receive_files(stream: ByteStream, directory: Path) -> None:
         SnapshotError: the stream ends early, or has something else than plain files.
     """
     for name, content in _read_archive(stream):
-        with storage_errors(path := directory / name, "write"):
+        path = directory / name
+        with storage_errors(path, "write"):
             if os.path.lexists(path) and name not in os.listdir(directory):
                 text = f"the snapshot has a file {name!r}, and another whose name is the same here"
                 advice = "use a file system that distinguishes letter case"
@@ -172,7 +174,8 @@ def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
         tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|", bufsize=CHUNK_BYTES) as tar,
     ):
         for member in tar:
-            if not is_file_name(name := member.name) or member.type != tarfile.REGTYPE:
+            name = member.name
+            if not is_file_name(name) or member.type != tarfile.REGTYPE:
                 raise SnapshotError(f"a received snapshot has a file named {name!r}: refused")
             yield name, _read_member(cast("IO[bytes]", tar.extractfile(member)))
 

@@ -89,7 +89,8 @@ def match_only_file(directory: Path, checksum: bytes, earlier: Hashed | None) ->
         else:
             hashes = BothHashes()
             size_bytes = _read(path, hashes.update)
-            if (hashed := hashes.result(path.name, size_bytes)).checksum == checksum:
+            hashed = hashes.result(path.name, size_bytes)
+            if hashed.checksum == checksum:
                 return hashed
 
     return None

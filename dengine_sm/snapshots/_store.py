@@ -110,7 +110,8 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
 
     last = metadata.last_included
     content = [metadata.format, last.term, last.index, metadata.checksum]
-    if sessions := sessions or sessions_in(directory):
+    sessions = sessions or sessions_in(directory)
+    if sessions:
         content = [2, *content, sessions]
 
     write_file(directory / METADATA, encode(content))
@@ -312,7 +313,8 @@ class SnapshotStore:
 def _delete(path: Path) -> None:
     if path.exists() and not is_elsewhere(path):
         if foreign := {*path.iterdir()} - {*own_files(path)}:
-            make_directory(kept := _kept_path(path))
+            kept = _kept_path(path)
+            make_directory(kept)
             for file in foreign:
                 os.replace(file, kept / file.name)
             logger.warning("%s: files that are no part of it were moved to %s", path, kept)
