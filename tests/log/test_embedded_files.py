@@ -38,6 +38,10 @@ def segments_in(directory):
     return segments
 
 
+def log_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "dengine-sm-log"}
+
+
 def open_files_in(directory):
     paths = []
     for descriptor in os.listdir("/proc/self/fd"):
@@ -195,14 +199,14 @@ async def test_a_closed_log_changes_nothing(log):
 
 
 async def test_a_close_leaves_no_open_file_and_no_thread(directory):
-    threads = set(threading.enumerate())
+    earlier_threads = log_threads()
 
     async with opened(directory) as log:
         await append(log, b"a")
         await log.begin_file()
 
     assert open_files_in(directory) == []
-    assert set(threading.enumerate()) <= threads
+    assert log_threads() <= earlier_threads
 
 
 async def test_a_close_ends_the_check_of_old_files(directory, monkeypatch):
