@@ -74,6 +74,7 @@ async def test_a_command_that_meets_damage_runs_again_on_the_rebuilt_state(node)
 
     assert await node.execute(Tally.add, "needle") == 2
     assert application_of(node) is not damaged
+    assert [series.name for series in application_of(node).state.metrics.series()] == ["add"]
     assert await node.query(Tally.count, "needle") == 2
 
 
