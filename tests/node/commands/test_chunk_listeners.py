@@ -11,6 +11,11 @@ from support.counter import InMemory
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
+from dengine_sm.entries import EntryBlock
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._version_entries import _PREFIX
+from dengine_sm.node._state import chunks
+
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
@@ -53,3 +58,20 @@ async def test_the_timers_wake_up_for_a_deadline_that_an_entry_has_set(tmp_path)
         await asyncio.sleep(0.3)
 
         assert await node.query(Inventory.free, "tea") == 5
+
+
+async def test_a_custom_machine_prepares_only_for_commands_as_their_callers_sent_them(tmp_path):
+    prepared = []
+
+    class Preparing(InMemory):
+        def prepare(self, chunk):
+            prepared.extend((entry.data, entry.format) for entry in chunk)
+
+    async with Cluster(tmp_path, VirtualStore) as cluster:
+        node = await cluster.start(Preparing)
+        prepared.clear()
+
+        for command in (b"plain", _PREFIX + b"stored in another form", Envelope.of(1, 1, b"a")):
+            chunks.prepare(node._core.manager, EntryBlock(1, 1, [(0, 0)], [command]))
+
+    assert prepared == [(b"plain", "counter/1")]

@@ -303,6 +303,18 @@ async def test_a_report_of_damage_rebuilds_the_state_once(start, script):
     assert script.starts == 1
 
 
+async def test_no_command_is_applied_to_a_state_that_a_second_machine_has_overwritten(start):
+    node = await start()
+    await node.propose(b"sound")
+    manager = node._core.manager
+    manager.overwritten = manager.machine
+
+    with pytest.raises(ProposalOutcomeUnknown):
+        await node.propose(b"after the damage")
+
+    assert await next_count(node) == 3
+
+
 async def test_all_waits_end_if_a_repair_fails(start):
     node = await start()
     fail_downloads(node, UnreadableError("of no use"))
