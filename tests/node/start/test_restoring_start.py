@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
+import attrs
 import pytest
 from backup.clock import virtual_clocks
 from backup.takeovers import branches
@@ -13,6 +14,7 @@ from support.polling import skip_time, until_async
 from support.wallets import total
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, task
+from dengine_sm._traits import CUSTOM
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
 from dengine_sm.log.contract import Batch
@@ -129,6 +131,15 @@ async def test_a_closed_backup_needs_no_trial_and_passes_its_retention_on():
         assert await total(node) == 1
 
     assert kept == [history]
+
+
+@pytest.mark.parametrize(("schema", "expected"), [(b"1", ["new"]), (b"2", ["trial", "new"])])
+async def test_an_edited_schema_is_tried_even_on_a_closed_backup(schema, expected):
+    await live(instance("old", watched(__traits__=attrs.evolve(CUSTOM, schema=lambda: b"1"))))
+    machine, places = noting_starts(__traits__=attrs.evolve(CUSTOM, schema=lambda: schema))
+
+    async with instance("new", machine):
+        assert [place.name for place in places] == expected
 
 
 # Refusals before the takeover
