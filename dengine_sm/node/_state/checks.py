@@ -38,7 +38,9 @@ def check_directory(
     is_embedded = segmented is not None and segmented.segment_directory == directory.log
     directory.refuse_moved()
     directory.refuse_diverged()
-    if is_first_release := formats.is_first_release(path):
+
+    is_first_release = formats.is_first_release(path)
+    if is_first_release:
         adapter(EarlierDirectory).check_log_engine(path, is_embedded=is_embedded)
     elif is_embedded:
         formats.refuse_foreign(path)
@@ -60,7 +62,8 @@ def check_formats(source: MachineSource, data_dir: Path, *, checks_kind: bool = 
     for path, name in stored.items():
         check_readable(path, name, readable)
     if checks_kind and (source.survives is Survives.NOTHING or stored_by(data_dir) != source.name):
-        check_kind(readable, source, data_dir, format := stored.get(data_dir / "STATE", ""))
+        format = stored.get(data_dir / "STATE", "")
+        check_kind(readable, source, data_dir, format)
         if format == newest_built_in(format) and _is_of_a_built_in(data_dir, source, format):
             refuse_namesake(readable, source, data_dir, format)
 
@@ -112,7 +115,8 @@ def refuse_ahead(what: str, last: LogId, log: CommitLog, directory: DataDirector
 
     `last` is the last entry of that snapshot or state, and `what` names it in the message.
     """
-    if last > (end := log.last_log_id):
+    end = log.last_log_id
+    if last > end:
         raise DataLossError(
             f"{directory.path}: {what} ends at {last}, but the log ends at {end}: it has "
             "lost committed entries, or is an older copy; nothing was changed. 'dengine-sm "

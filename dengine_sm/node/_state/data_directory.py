@@ -201,7 +201,8 @@ class DataDirectory:
         with storage_errors(self.path, "restore"):
             make_directory(marker)
             self.discard_restored()
-            remove_directory(scratch := marker / "scratch")
+            scratch = marker / "scratch"
+            remove_directory(scratch)
             scratch.mkdir()
             try:
                 yield scratch
@@ -284,7 +285,8 @@ class DataDirectory:
 
     def refuse_diverged(self) -> None:
         """Raise the error that `note_divergence` has recorded, if any."""
-        if os.path.exists(file := self.path / DIVERGED):
+        file = self.path / DIVERGED
+        if os.path.exists(file):
             text, term, index = decode(read_file(file))
             advice = f"No node starts in {self.path} while it has the file {DIVERGED}"
             raise StateDivergenceError(f"{text}. {advice}", log_id=LogId(term, index))
@@ -355,7 +357,8 @@ class DataDirectory:
         return []
 
     def _list(self, states: list[Path]) -> None:
-        if (names := [path.name for path in states]) != self._listed():
+        names = [path.name for path in states]
+        if names != self._listed():
             write_file(self.path / "STATES", encode([1, names]))
 
     @property
@@ -451,7 +454,8 @@ class DataDirectory:
         """
         self.discard_others(discard)
         existing = filter(None, [self.state, *self.states()])
-        path = self.path / f"state-{max(map(_number_of, existing), default=self._before_first) + 1}"
+        highest = max(map(_number_of, existing), default=self._before_first)
+        path = self.path / f"state-{highest + 1}"
         while os.path.lexists(path):
             path = path.with_name(f"state-{_number_of(path) + 1}")
 
@@ -588,7 +592,8 @@ def _read_record(data_dir: Path) -> _Record | None:
     path = data_dir / "STATE"
     content = b""
     with suppress_unless_shortage(StorageError, ValueError, TypeError):
-        match decode(content := read_file(path)):
+        content = read_file(path)
+        match decode(content):
             case [str(name), *rest] if name.startswith("state-") and name[6:].isdigit():
                 return _Record(name, *rest)
             case [2, str(name), *rest, bytes(sessions)]:
