@@ -1,7 +1,9 @@
 """What a dispatcher does for a caller that waits, gives up, or closes the connection."""
 
 import asyncio
+import socket
 import time
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
@@ -236,6 +238,40 @@ def test_a_close_waits_a_while_for_a_call_in_another_thread(dispatcher, clock, b
 
     assert clock.now_s == min(duration_s, FINISH_S)
     assert not dispatcher.is_alive()
+
+
+@pytest.mark.parametrize(
+    ("running_node", "is_start_interrupted", "commands"),
+    [("a node", False, [b"of a task"]), ("a node", True, [b"of a task"]), (None, True, [])],
+)
+def test_running_tasks_may_still_send_commands_unless_the_start_was_interrupted(
+    dispatcher, node, worker, monkeypatch, running_node, is_start_interrupted, commands
+):
+    async def finish_tasks():
+        await dispatcher.execute_async(PlainCall(b"of a task"))
+
+    monkeypatch.setattr(dispatcher.router, "election", SimpleNamespace(finish_tasks=finish_tasks))
+    worker.node = running_node
+    worker.other_primary = None
+    worker.is_start_interrupted = is_start_interrupted
+
+    dispatcher.finish_tasks()
+
+    assert node.received == commands
+
+
+def test_a_close_disconnects_from_the_primary_worker(dispatcher, node):
+    dispatcher._command_socket = SocketPool("socket", TIMEOUT_S, 1)
+    dispatcher.query_sockets = SocketPool("socket", TIMEOUT_S, 1)
+    clients = [node._socket, *dispatcher._command_socket._idle, *dispatcher.query_sockets._idle]
+    with ExitStack() as stack:
+        connections = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in clients]
+        for client, connection in zip(clients, connections, strict=True):
+            client._socket = connection
+
+        dispatcher.close()
+
+        assert [connection.fileno() for connection in connections] == [-1, -1, -1]
 
 
 @pytest.fixture
