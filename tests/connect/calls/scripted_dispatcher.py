@@ -62,6 +62,7 @@ def node(tmp_path):
 @pytest.fixture
 def dispatcher(node):
     dispatcher = Dispatcher(Router(node), None)
+    dispatcher.run(asyncio.sleep(0))  # the router has started once this returns
     yield dispatcher
 
     node.may_answer.set()
