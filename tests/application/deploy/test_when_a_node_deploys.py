@@ -18,6 +18,7 @@ from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.target import resolve
+from dengine_sm.application._containers.layout import NEXT_DUE
 from dengine_sm.application._deploy.progress import CheckProgress, recorded
 from dengine_sm.application._model import periodic
 from dengine_sm.application.failures import ConversionFailed, SchemaError
@@ -204,6 +205,20 @@ async def test_a_worker_that_only_reads_leaves_deploys_and_timers_to_the_service
 
     await old.stop()
     await until(lambda: state_of(node).is_deployed)
+
+
+async def test_a_worker_that_becomes_the_service_runs_a_stored_timer_without_a_command(hosts):
+    old, run = await hosts.start_old(shop())
+    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
+    machine = shop()
+    node = await hosts.start(machine, serves=False, has_commanded=False)
+    assert not state_of(node).runs_jobs
+
+    await old.stop()
+    await asyncio.sleep(6)
+
+    assert not state_of(node).watched[NEXT_DUE]
+    assert await node.query(machine.ask, "self.visits") == "1"
 
 
 async def test_a_drop_waits_until_a_killed_node_counts_as_gone(hosts):

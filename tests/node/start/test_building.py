@@ -11,8 +11,9 @@ from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Role
 
 
-def on_log(url, **settings):
-    return NodeBuilder(NodeConfig(log=LogSection(url=url, **settings))).state_machine(Sum).build()
+def on_log(url, machine=Sum, **settings):
+    config = NodeConfig(log=LogSection(url=url, **settings))
+    return NodeBuilder(config).state_machine(machine).build()
 
 
 def test_a_node_names_the_plugin_of_its_log(url):
@@ -21,10 +22,23 @@ def test_a_node_names_the_plugin_of_its_log(url):
     assert [(plugin.kind, plugin.name) for plugin in plugins] == [("log", "lite")]
 
 
-async def test_a_shared_log_is_told_that_it_must_not_be_created(url):
-    with pytest.raises(DEngineError, match="create"):
-        async with on_log(url, create=False):
-            pass
+async def test_a_configuration_can_forbid_a_new_shared_log(url):
+    node = on_log(url, create=False)
+
+    with pytest.raises(DEngineError, match="creating a log is forbid"):
+        await node.start()
+
+
+async def test_a_shared_log_refuses_another_machine(url, tmp_path, monkeypatch):
+    class Other(Sum):
+        snapshot_format = "other/1"
+
+    async with on_log(url):
+        pass
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
+
+    with pytest.raises(DEngineError, match="a log of its own"):
+        await on_log(url, Other).start()
 
 
 def test_a_machine_that_was_checked_is_not_checked_again(tmp_path):
