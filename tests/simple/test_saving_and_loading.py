@@ -183,3 +183,13 @@ async def test_load_learns_the_format_in_which_its_snapshot_was_saved(start, tmp
         await machine.apply_snapshot_from_file(attrs.evolve(metadata, format=format), tmp_path)
 
     assert formats == ["Mine/0", machine.snapshot_format]
+
+
+def test_a_stop_closes_the_connections_of_a_machine(start):
+    machine = start()
+    db = machine.db
+
+    machine.stop()
+
+    with pytest.raises(sqlite3.ProgrammingError, match="closed database"):
+        db.interrupt()

@@ -388,3 +388,20 @@ async def test_no_command_is_applied_to_a_server_that_has_gone_back(start):
         await node.propose(b"after the loss")
 
     assert await next_count(node) == 3
+
+
+async def test_a_server_that_goes_back_during_a_chunk_of_a_rebuild_gets_another(start, script):
+    def lose_everything(machine, results):
+        if script.starts < 2:
+            machine.store([0, 0, 0, ""])
+        return results
+
+    node = await start(is_on_server=True)
+    await node.propose(b"sound")
+    await node.take_snapshot()
+    script.change_results = lose_everything
+    with pytest.raises(ProposalOutcomeUnknown):
+        await node.propose(b"risky")
+
+    assert await next_count(node) == 3
+    assert script.starts == 2
