@@ -168,3 +168,38 @@ async def test_a_failed_read_ends_an_evaluation_whose_code_has_caught_it(node, r
 
     with state.pinned() as rows, pytest.raises(CorruptionError, match="damaged row"):
         state.evaluate(state.new_evaluation(), [], (0, 0), read_carelessly, rows)
+
+
+async def test_a_command_runs_on_the_rebuilt_state_if_the_old_one_closes_before_it_begins(
+    node, virtual_time
+):
+    def evaluate_late(*arguments):
+        is_waiting.set()
+        may_go_on.wait()
+        return evaluate(*arguments)
+
+    is_waiting = virtual_time.Event()
+    may_go_on = virtual_time.Event()
+    damaged = application_of(node)
+    evaluate = damaged.state.evaluate
+    damaged.state.evaluate = evaluate_late
+    call = asyncio.ensure_future(node.execute(Tally.add, "needle"))
+    await until_async(is_waiting.is_set)
+
+    await node._core.progress.repair(CorruptionError("damaged"), damaged)
+    await until_async(lambda: not damaged.state.is_open)
+    may_go_on.set()
+
+    assert await call == 2
+
+
+async def test_a_command_fails_if_its_state_refuses_it_and_has_not_been_replaced(node):
+    def refuse_once(*_):
+        del state.evaluate
+        raise NotRunningError("closed")
+
+    state = application_of(node).state
+    state.evaluate = refuse_once
+
+    with pytest.raises(NotRunningError, match="closed"):
+        await node.execute(Tally.add, "needle")

@@ -295,3 +295,38 @@ async def test_an_evaluation_finds_the_due_timers_of_its_own_view_after_a_later_
         state.evaluate(state.new_evaluation(), [b""], times, rows=rows)
 
     assert runs == ["timer 1", "timer 2"]
+
+
+async def test_the_quarantine_of_a_hanging_timer_is_repeated_if_it_loses(log):
+    await log.schedule_due(["hangs"], 200)
+    log.before["effect"] = [log.rival_commits]
+
+    assert await log.write("a") == 1
+    assert await parked_timers(log.node) == ["1: write"]
+    assert runs == ["hangs", "a"]
+
+
+async def test_a_quarantine_waits_for_the_lease_and_is_repeated_if_it_loses(log):
+    await log.schedule_due(["slow"])
+    await log.rival_queues()
+    log.before["effect"] = [log.rival_commits]
+
+    parking = asyncio.ensure_future(log.node._core.committer.evaluator._park_if_due(1, "was slow"))
+    await asyncio.sleep(0.1)
+    assert log.kinds == ["wait"]
+    await log.rival_commits()
+    await parking
+
+    assert await parked_timers(log.node) == ["1: write"]
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+async def test_a_slow_timer_is_not_quarantined_if_it_is_no_longer_due(log, caplog, has_run):
+    await log.node.execute(Journal.write_later, ["slow"])
+    if has_run:
+        await until_async(lambda: log.progress.turns == () and runs, interval_s=0.5)
+
+    await log.node._core.committer.evaluator._park_if_due(1, "was slow")
+
+    assert await parked_timers(log.node) == []
+    assert "was slow" not in caplog.text
