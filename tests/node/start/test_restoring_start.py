@@ -1,7 +1,10 @@
 """A start under `auto_restore`: its trial, its takeover, and the fence of the replaced instance."""
 
+import asyncio
+import logging
 import os
 import shutil
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,11 +17,14 @@ from support.polling import skip_time, until_async
 from support.wallets import total
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, task
+from dengine_sm._loader import origins
+from dengine_sm._loader.hooks import BackupBackend
 from dengine_sm._traits import CUSTOM
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
 from dengine_sm.log.contract import Batch
-from dengine_sm.node._auto_restore import Fence, trial_config
+from dengine_sm.node import _auto_restore
+from dengine_sm.node._auto_restore import Fence, check_setting, trial_config
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 
@@ -70,6 +76,46 @@ def noting_starts(**members):
     """Return a wallet, and a list that gets the data directory of each state that is started."""
     places = []
     return watched(on_start=lambda self: places.append(self.directory.parent), **members), places
+
+
+# The backup of any node
+
+
+@pytest.mark.parametrize("target", ["", "off", "backup"])
+@pytest.mark.parametrize("has_own_log", [False, True])
+@pytest.mark.parametrize("auto_restore", [False, True])
+def test_only_auto_restore_needs_a_target_and_the_embedded_log(auto_restore, has_own_log, target):
+    config = NodeConfig(backup=BackupSection(target, auto_restore=auto_restore))
+
+    if auto_restore and not has_own_log:
+        with pytest.raises(ConfigError, match="only for the log 'embedded'"):
+            check_setting(config, has_own_log)
+    elif auto_restore and target != "backup":
+        with pytest.raises(ConfigError, match="to restore from"):
+            check_setting(config, has_own_log)
+    else:
+        check_setting(config, has_own_log)
+
+
+async def test_the_plugin_of_a_remembered_backup_is_listed_once(monkeypatch, caplog):
+    plugin = origins.PluginStatus("backup target", "directory", "vault", "1.0")
+    monkeypatch.setitem(origins._loaded, (BackupBackend, "directory"), plugin)
+    caplog.set_level(logging.INFO, "dengine_sm.node")
+    await live(quick_node(watched(), Path("data"), backup=BackupSection("backup")))
+    node = quick_node(watched(), Path("data"))
+
+    for _ in range(2):
+        async with node:
+            assert node.status().plugins == (plugin,)
+
+    assert "runs these plugins: backup target directory (vault 1.0)" in caplog.text
+
+
+async def test_the_backup_has_the_snapshot_of_an_upgrade_when_the_start_returns():
+    await live(quick_node(watched(), Path("data"), backup=BackupSection("backup")))
+
+    async with quick_node(watched(2), Path("data")) as node:
+        assert node.status().backup.shipped_index == node.last_applied.index == 2
 
 
 # The trial
@@ -168,6 +214,32 @@ async def test_code_that_cannot_read_the_backup_takes_nothing_over(format, error
     with pytest.raises(error, match="its backup cannot be restored"):
         await instance("new", watched(snapshot_format=format)).start()
 
+    assert branches() == [1]
+
+
+async def test_a_start_that_is_cancelled_while_it_looks_for_the_backup_writes_nothing(monkeypatch):
+    def answer_late(target):
+        threads.append(threading.current_thread())
+        loop.call_soon_threadsafe(starting.cancel)
+        may_answer.wait()
+        return has_backup(target)
+
+    await live(instance("old"))
+    loop = asyncio.get_running_loop()
+    may_answer = threading.Event()
+    threads = []
+    has_backup = _auto_restore.has_backup
+    monkeypatch.setattr(_auto_restore, "has_backup", answer_late)
+    starting = asyncio.create_task(instance("new").start())
+    try:
+        with pytest.raises(asyncio.CancelledError):
+            await starting
+        os.utime("new", ns=(0, 0))
+    finally:
+        may_answer.set()
+    await asyncio.to_thread(threads[0].join)
+
+    assert Path("new").stat().st_mtime_ns == 0
     assert branches() == [1]
 
 

@@ -1,6 +1,7 @@
 """What a start has checked, cleaned and set when it returns, and how it ends early."""
 
 import asyncio
+import decimal
 import shutil
 from contextlib import suppress
 
@@ -11,10 +12,20 @@ from node.watched_wallets import quick_node, source_of, watched
 from support.nodes import node_on
 from support.nodes import source_of as backend_of
 from support.polling import until_async
-from support.wallets import crash
+from support.wallets import crash, node_of
 
-from dengine_sm import Node, NodeBuilder, NodeConfig, NotRunningError, Survives
+from dengine_sm import (
+    Machine,
+    Node,
+    NodeBuilder,
+    NodeConfig,
+    NotRunningError,
+    SimpleStateMachine,
+    Survives,
+    command,
+)
 from dengine_sm._base.clock import ManualClock, SystemClock
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.config import BackupSection, LogSection, NodeSection, SnapshotSection
 from dengine_sm.errors import (
     DataLossError,
@@ -25,6 +36,7 @@ from dengine_sm.errors import (
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.log.store import Space
 from dengine_sm.node._internal import build_as, core_of, machine_of
 from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._state.data_directory import DataDirectory
@@ -188,6 +200,60 @@ async def test_the_time_of_a_stored_state_does_not_go_back_with_the_clock(tmp_pa
         assert core_of(node).progress.times == times
 
 
+async def test_new_entries_are_no_earlier_than_a_state_from_another_log(tmp_path):
+    times = 2 * 10**12, 10**6
+    config = NodeConfig(NodeSection(data_dir=tmp_path))
+    source = source_of(watched(times=lambda _: times))
+
+    async with Node(source, FileLog(tmp_path / "log"), config, ManualClock(10**12)) as node:
+        assert core_of(node).clock.elapsed_ms() >= times[1]
+
+
+async def test_a_start_returns_with_a_snapshot_of_the_calls_of_an_earlier_format(
+    tmp_path, monkeypatch
+):
+    class Bell(Machine):
+        @command
+        def ring(self) -> None:
+            pass
+
+    async def report_earlier_calls(evaluator):
+        await start(evaluator)
+        return 1
+
+    start = Evaluator.start
+    monkeypatch.setattr(Evaluator, "start", report_earlier_calls)
+
+    async with node_of(Bell, tmp_path) as node:
+        assert node.status().snapshot is not None
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+async def test_a_machine_with_another_decimal_context_is_reported(tmp_path, caplog, is_copy):
+    class Rounding(SimpleStateMachine):
+        snapshot_format = "rounding/1"
+
+        def __init__(self):
+            decimal.setcontext(decimal.Context(prec=5))
+
+        def apply(self, command):
+            return b""
+
+        def query(self, query):
+            return b""
+
+        def save(self, path):
+            path.write_bytes(b"empty")
+
+        def load(self, path):
+            pass
+
+    async with node_of(Rounding, tmp_path, role=Role(is_copy=is_copy)) as node:
+        await node.propose(b"1")
+
+    assert ("it has prec=5" in caplog.text) != is_copy
+
+
 # The log
 
 
@@ -310,3 +376,15 @@ async def test_started_hosts_know_of_each_other_and_compare_their_answers(host):
 
     assert await core_of(first).snapshotter.turns.has_other_host()
     await until_async(lambda: core_of(first).log.divergence, interval_s=1)
+
+
+async def test_a_started_host_measures_how_full_its_store_is(tmp_path):
+    async def measure_space():
+        return Space(used_bytes=2**28, limit_bytes=2**30, setting="the quota")
+
+    node = node_at_url(tmp_path, "a", watched())
+    core_of(node).log.store.measure_space = measure_space
+
+    async with node:
+        space = core_of(node).snapshotter.purger.space
+        await until_async(lambda: space.used_ratio == 0.25, interval_s=1)

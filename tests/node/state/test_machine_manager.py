@@ -5,17 +5,20 @@ import os
 from types import SimpleNamespace
 
 import pytest
+from node.watched_wallets import host as host
 from node.watched_wallets import manager_of as manager_of
 from node.watched_wallets import quick_node, replay, source_of, watched
+from support.nodes import node_on, put
 from support.wallets import crash
 
 from dengine_sm import CorruptionError, LogId, NotRunningError, SnapshotError, Survives
 from dengine_sm._identity import identity_of
 from dengine_sm.errors import DataLossError, StorageError
 from dengine_sm.files import remove_directory
+from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import _read_record, reached_in
-from dengine_sm.node._state.machine_manager import StateDamagedError
+from dengine_sm.node._state.machine_manager import MachineManager, StateDamagedError
 from dengine_sm.node._state.session_table import SessionTable
 
 LAST = 3
@@ -70,6 +73,16 @@ def seal(state):
 
 
 # Opening
+
+
+async def test_a_log_that_converts_old_entries_gets_the_machine_before_it_opens(manager_of):
+    manager = await manager_of(watched())
+    sources = []
+    manager.log.use_machine = sources.append
+
+    MachineManager(manager.source, manager.directory, manager.snapshots, LogAbilities(manager.log))
+
+    assert sources == [manager.source]
 
 
 async def test_a_machine_that_does_not_open_is_stopped_and_replaced(tmp_path, manager_of):
@@ -359,6 +372,29 @@ async def test_only_a_state_in_its_own_directory_has_a_size(opened, tmp_path):
         assert manager.state_bytes() is None
 
 
+async def test_an_engine_in_memory_tells_its_own_size(tmp_path):
+    async with node_on(tmp_path, "memory") as node:
+        manager = core_of(node).manager
+        empty_bytes = manager.state_bytes()
+
+        await put(node, 0, 1)
+
+        assert manager.state_bytes() > empty_bytes + 300
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_rebuild_stops_comparing_the_answers_of_the_old_state(host):
+    node = await host("a", watched())
+    await node.propose(b"1")
+    manager = core_of(node).manager
+    comparison = manager.custom.answers.with_hosts
+    assert comparison.last == 1
+
+    await manager.rebuild("a test", 1)
+
+    assert comparison.last == 0
+
+
 # Sessions
 
 
@@ -496,3 +532,14 @@ async def test_a_state_is_not_recorded_as_closed_if_its_stop_fails(opened, tmp_p
         await manager.close(manager.applied, is_sound=True)
 
     assert not _read_record(tmp_path).was_closed
+
+
+async def test_a_close_releases_the_file_of_the_answers(opened):
+    manager = await opened(watched(survives=Survives.NOTHING))
+    answers = manager.custom.answers
+    answers.keep_only(1, LAST)
+    assert answers._fd is not None
+
+    await manager.close(manager.applied, is_sound=True)
+
+    assert answers._fd is None

@@ -10,9 +10,9 @@ from node.watched_wallets import host as host
 from node.watched_wallets import manager_of as manager_of
 from node.watched_wallets import quick_node, source_of, watched
 from support.nodes import node_on, put
-from support.wallets import Wallet, crash, total
+from support.wallets import Wallet, crash, node_of, total
 
-from dengine_sm import LogId, SnapshotError, Survives
+from dengine_sm import LogId, SimpleStateMachine, SnapshotError, Survives
 from dengine_sm._identity import identity_of
 from dengine_sm.errors import (
     CommitLogError,
@@ -108,6 +108,28 @@ async def test_a_snapshot_of_an_unlisted_version_is_named_but_not_loaded(tmp_pat
 
     with pytest.raises(DataLossError, match="A snapshot has format 'wallet/1': list it"):
         await manager.open()
+
+
+async def test_a_simple_machine_is_told_to_list_the_version_that_fills_a_gap(tmp_path):
+    class Unlisting(SimpleStateMachine):
+        snapshot_format = "wallet/2"
+
+        def apply(self, command):
+            return b""
+
+        def query(self, query):
+            return b""
+
+        def save(self, path):
+            path.write_bytes(b"empty")
+
+        def load(self, path):
+            pass
+
+    await fill(tmp_path, 2)
+
+    with pytest.raises(StorageFormatError, match="'wallet/1', which 'wallet/2' does not list"):
+        await node_of(Unlisting, tmp_path).start()
 
 
 async def test_the_snapshot_of_another_machine_is_refused(tmp_path, manager_of):

@@ -7,6 +7,7 @@ import pytest
 from node.snapshotting_nodes import Prompt, published
 from node.watched_wallets import host as host
 from node.watched_wallets import quick_node, source_of, watched
+from support.polling import until_async
 from support.wallets import Wallet, crash, rows, total
 
 from dengine_sm import (
@@ -22,7 +23,9 @@ from dengine_sm._traits import STRICT_CUSTOM
 from dengine_sm.config import NodeSection
 from dengine_sm.errors import CommitLogError, UpgradeRequiredError
 from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._outage import REJOIN_S
 from dengine_sm.log._version_entries import Change, change_in, first_change
+from dengine_sm.log.contract import Batch
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.proposer import Proposer
 from dengine_sm.node._internal import core_of, machine_of
@@ -389,3 +392,174 @@ async def test_a_version_that_release_0_4_has_raised_is_not_recorded_again(host)
 
     assert await total(new) == 5000
     assert await core_of(new).log.version_entries() == {}
+
+
+# What an upgrade does only once
+
+
+@pytest.fixture
+def calls_of(monkeypatch):
+    """Return a function that gives a list with an item for each call of a log's method."""
+
+    def calls_of(name):
+        async def noting(log, *arguments, **options):
+            callers.append(log)
+            return await method(log, *arguments, **options)
+
+        callers = []
+        method = getattr(SharedLog, name)
+        monkeypatch.setattr(SharedLog, name, noting)
+        return callers
+
+    return calls_of
+
+
+async def test_busy_old_hosts_are_asked_for_only_one_rehearsal(host, monkeypatch):
+    async def commit_after_the_rehearsal(log, after):
+        asked_after.append(after)
+        await ask_for_snapshot(log, after)
+        if len(asked_after) == 1:
+            await old.propose(b"5000")
+
+    asked_after = []
+    old = await old_host(host)
+    ask_for_snapshot = SharedLog.ask_for_snapshot
+    monkeypatch.setattr(SharedLog, "ask_for_snapshot", commit_after_the_rehearsal)
+
+    await host("new", never_replaying())
+
+    assert asked_after == [0]
+
+
+@pytest.mark.parametrize("is_old_alive", [False, True])
+async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(host, calls_of, is_old_alive):
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+    with pytest.raises(SnapshotError):
+        await old.take_snapshot()  # its snapshot mark ends a chunk
+    await old.propose(b"1")
+    if not is_old_alive:
+        await crash(old)
+    roll_calls = calls_of("is_any_alive")
+
+    new = await host("new", in_memory(2))
+
+    assert await rows(new) == [[1, "wallet/1"]]
+    assert len(roll_calls) == 1
+
+
+async def test_a_published_snapshot_that_does_not_load_causes_no_endless_rebuild(host):
+    def load(self, path):
+        raise SnapshotError("unknown layout")
+
+    old = await host("old", in_memory(1))
+    await old.propose(b"")  # a command of version 1 would forbid the replay
+    await crash(old)
+    new = await host("new", in_memory(2, has_reproducible_snapshots=False))
+    await new.propose(b"1")
+
+    edited = await host("edited", in_memory(2, has_reproducible_snapshots=False, load=load))
+
+    assert await total(edited) == 1
+
+
+@pytest.mark.parametrize("new_hosts", [1, 2])
+async def test_slow_new_hosts_share_one_rehearsal_and_one_version_entry(
+    host, calls_of, monkeypatch, new_hosts
+):
+    async def save(self, *arguments):
+        if not await core_of(old).log.version_entries():
+            raise SnapshotError("no room")
+        await may_finish.wait()
+        return await Wallet.generate_snapshot_data(self, *arguments)
+
+    async def apply_slowly(self, chunk):
+        await asyncio.sleep(1)
+        return await Wallet.apply_chunk(self, chunk)
+
+    async def append(log, batch):
+        appended.extend(filter(None, map(change_in, batch.commands)))
+        await real_append(log, batch)
+
+    appended = []
+    real_append = SharedLog.append
+    monkeypatch.setattr(SharedLog, "append", append)
+    may_finish = asyncio.Event()
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
+    rehearsals = calls_of("ask_for_snapshot")
+    waiting = calls_of("wait_for_handover")
+    starts = []
+    for number in range(new_hosts):
+        starting = host(f"new-{number}", in_memory(2, apply_chunk=apply_slowly))
+        starts.append(asyncio.create_task(starting))
+        await until_async(lambda: len(waiting) == len(starts), interval_s=0.5)
+
+    may_finish.set()
+    await asyncio.gather(*starts)
+
+    assert len(rehearsals) == 1
+    assert appended == [Change("wallet/1", "wallet/2")]
+
+
+async def test_a_repeated_version_entry_neither_delays_a_host_nor_replaces_the_next(host, calls_of):
+    await old_host(host)
+    second = await host("second", in_memory(2, accepts=lambda *_: True))
+    await second.propose(b"5000")
+    waiting = calls_of("wait_for_handover")
+    batch = Batch()
+    batch.add_many([Change("wallet/1", "wallet/2").pack()]).cancel()
+
+    await core_of(second).log.append(batch)
+    await second.propose(b"5000")
+
+    assert waiting == []
+    assert await total(await host("third", in_memory(3))) == 15_000
+
+
+async def test_a_log_without_a_named_version_gets_the_old_one_before_the_entry(host, monkeypatch):
+    async def name_nothing(*_):
+        pass
+
+    with monkeypatch.context() as as_release_0_4:
+        as_release_0_4.setattr(SharedLog, "name_version", name_nothing)
+        await crash(await host("new", in_memory(1)))
+        await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+
+    new = await host("new", in_memory(2))
+
+    assert core_of(new).log.named_version() == "wallet/1"
+
+
+# An upgrade just after an outage of the log
+
+
+def end_outage(monkeypatch):
+    """Let all hosts find that their store answers again from now on; return that time."""
+    now = asyncio.get_running_loop().time
+    ended_s = now()
+    monkeypatch.setattr(SharedLog, "reached_for_s", lambda _: now() - ended_s)
+    return ended_s
+
+
+async def test_an_old_host_that_rejoins_after_an_outage_prevents_a_replay(host, monkeypatch):
+    await crash(await old_host(host))
+    end_outage(monkeypatch)
+    starting = asyncio.create_task(host("new", never_replaying()))
+    await asyncio.sleep(REJOIN_S / 2)
+
+    await host("old", in_memory(1))
+
+    assert await total(await starting) == 5000
+
+
+async def test_the_replay_begins_once_the_old_hosts_have_had_time_to_rejoin(host, monkeypatch):
+    def accepts(*_):
+        raise KeyError("the replay has begun")
+
+    await crash(await old_host(host))
+    ended_s = end_outage(monkeypatch)
+
+    with pytest.raises(KeyError, match="the replay has begun"):
+        await host("new", in_memory(2, accepts=accepts))
+
+    waited_s = asyncio.get_running_loop().time() - ended_s
+    assert REJOIN_S <= waited_s < REJOIN_S + 2
