@@ -414,6 +414,20 @@ def calls_of(monkeypatch):
     return calls_of
 
 
+@pytest.fixture
+def appended(monkeypatch):
+    """Return a list of the changes of version that any host appends."""
+
+    async def append(log, batch):
+        changes.extend(filter(None, map(change_in, batch.commands)))
+        await real_append(log, batch)
+
+    changes = []
+    real_append = SharedLog.append
+    monkeypatch.setattr(SharedLog, "append", append)
+    return changes
+
+
 async def test_busy_old_hosts_are_asked_for_only_one_rehearsal(host, monkeypatch):
     async def commit_after_the_rehearsal(log, after):
         asked_after.append(after)
@@ -421,8 +435,14 @@ async def test_busy_old_hosts_are_asked_for_only_one_rehearsal(host, monkeypatch
         if len(asked_after) == 1:
             await old.propose(b"5000")
 
+    async def name_slowly(log, format):
+        await asyncio.sleep(5)  # so the applier meets the new command before the version entry
+        await name_version(log, format)
+
     asked_after = []
     old = await old_host(host)
+    name_version = SharedLog.name_version
+    monkeypatch.setattr(SharedLog, "name_version", name_slowly)
     ask_for_snapshot = SharedLog.ask_for_snapshot
     monkeypatch.setattr(SharedLog, "ask_for_snapshot", commit_after_the_rehearsal)
 
@@ -432,7 +452,9 @@ async def test_busy_old_hosts_are_asked_for_only_one_rehearsal(host, monkeypatch
 
 
 @pytest.mark.parametrize("is_old_alive", [False, True])
-async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(host, calls_of, is_old_alive):
+async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(
+    host, calls_of, appended, is_old_alive
+):
     old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
     with pytest.raises(SnapshotError):
         await old.take_snapshot()  # its snapshot mark ends a chunk
@@ -445,6 +467,7 @@ async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(host, calls_o
 
     assert await rows(new) == [[1, "wallet/1"]]
     assert len(roll_calls) == 1
+    assert appended == [Change("wallet/1", "wallet/2")]
 
 
 async def test_a_published_snapshot_that_does_not_load_causes_no_endless_rebuild(host):
@@ -464,7 +487,7 @@ async def test_a_published_snapshot_that_does_not_load_causes_no_endless_rebuild
 
 @pytest.mark.parametrize("new_hosts", [1, 2])
 async def test_slow_new_hosts_share_one_rehearsal_and_one_version_entry(
-    host, calls_of, monkeypatch, new_hosts
+    host, calls_of, appended, new_hosts
 ):
     async def save(self, *arguments):
         if not await core_of(old).log.version_entries():
@@ -476,13 +499,6 @@ async def test_slow_new_hosts_share_one_rehearsal_and_one_version_entry(
         await asyncio.sleep(1)
         return await Wallet.apply_chunk(self, chunk)
 
-    async def append(log, batch):
-        appended.extend(filter(None, map(change_in, batch.commands)))
-        await real_append(log, batch)
-
-    appended = []
-    real_append = SharedLog.append
-    monkeypatch.setattr(SharedLog, "append", append)
     may_finish = asyncio.Event()
     old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
     rehearsals = calls_of("ask_for_snapshot")
