@@ -1,6 +1,7 @@
 """When a running node deploys, what its commands do meanwhile, and what follows a refusal."""
 
 import asyncio
+import math
 from contextlib import AsyncExitStack
 from itertools import count
 
@@ -21,6 +22,7 @@ from dengine_sm._connect.target import resolve
 from dengine_sm.application._containers.layout import NEXT_DUE
 from dengine_sm.application._deploy.progress import CheckProgress, recorded
 from dengine_sm.application._model import periodic
+from dengine_sm.application._runtime.executor import Evaluation
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
@@ -34,6 +36,9 @@ NO_COUPONS = "strict=False", "strict=False, dropped=['coupons']"
 UNIQUE = "Table[int, Customer]", "Table[int, Customer] = table(unique=['street'])"
 ADD_DUPLICATE = "self.customers.add(Customer('n', '1 Elm'))"
 VISIT = "self.visits += 1"
+LIKES = "visits: int = 0", "visits: int = 0; likes: int = 0"
+LIKE = "self.likes += 1"
+LIKE_LATER = f"self.call_later(timedelta(seconds=5), Shop.do, {LIKE!r})"
 HOURLY = (
     "    @query",
     """
@@ -64,8 +69,13 @@ class Hosts:
         self.worker = None
         """The state of the process that was started last as a primary worker."""
 
-    async def start(self, machine, *, serves=None, is_failover=False, has_commanded=True):
-        """Start a `Node`; unless `serves` is None, as the primary worker of `connect`."""
+    async def start(
+        self, machine, *, serves=None, is_failover=False, has_commanded=True, has_rival=False
+    ):
+        """Start a `Node`; unless `serves` is None, as the primary worker of `connect`.
+
+        With `has_rival`, another worker of its host counts as live, and as having other code.
+        """
         path = self._directory / f"host-{next(self._numbers)}"
         role = Role()
         if serves is not None:
@@ -73,6 +83,8 @@ class Hosts:
             role.processes.follows_same_code = is_failover
             if has_commanded:
                 self.worker.note_command()
+            if has_rival:
+                self.worker.unlisted_until_ms = math.inf
 
         log = SharedLog(path / "log", VirtualStore(self._directory / "log.db"), timeout_s=10)
         node = build_as(role, builder(machine, path).commit_log(log))
@@ -103,7 +115,7 @@ async def hosts(tmp_path):
 
 
 class HeldCheck:
-    """Once `hold` is called, checks of the rows wait for `may_end`, and then raise `error`."""
+    """Once `hold` is called, checks of the rows wait for `may_end`, and one then raises `error`."""
 
     def __init__(self, monkeypatch, world):
         self._monkeypatch = monkeypatch
@@ -118,8 +130,10 @@ class HeldCheck:
             report(progress, *arguments)
             self.has_begun = True
             self.may_end.wait()
-            if self.error is not None:
-                raise self.error
+
+            error, self.error = self.error, None
+            if error is not None:
+                raise error
 
         self._monkeypatch.setattr("dengine_sm.application._runtime.dry_run._REPORTED_ROWS", 1)
         self._monkeypatch.setattr(CheckProgress, "__call__", held)
@@ -223,7 +237,7 @@ async def test_a_worker_that_becomes_the_service_runs_a_stored_timer_without_a_c
 
 async def test_a_drop_waits_until_a_killed_node_counts_as_gone(hosts):
     old, _ = await hosts.start_old()
-    machine = shop(NO_COUPONS, ("visits: int = 0", "visits: int = 0; likes: int = 0"))
+    machine = shop(NO_COUPONS, LIKES)
     node = await hosts.start(machine)
 
     with pytest.raises(DeployPending):
@@ -284,6 +298,18 @@ async def test_commands_go_on_during_a_long_check_and_the_deploy_follows_it(host
     await until(lambda: state_of(node).is_deployed)
 
 
+async def test_a_command_that_needs_a_new_field_cuts_no_running_check_short(hosts, check):
+    machine = shop(NO_COUPONS, UNIQUE, LIKES)
+    node = await during_the_check(hosts, check, machine)
+
+    with pytest.raises(DeployPending):
+        await node.execute(machine.do, LIKE)
+
+    check.may_end.set()
+    await until(lambda: state_of(node).is_deployed)
+    await node.execute(machine.do, LIKE)
+
+
 async def test_a_command_that_the_new_index_must_check_waits_for_the_deploy(hosts, check):
     machine = with_index()
     node = await during_the_check(hosts, check, machine)
@@ -324,7 +350,146 @@ async def test_a_migration_that_has_waited_runs_once_when_the_older_node_stops(h
     assert release.RUNS == [1, 2]
 
 
+async def test_the_check_before_a_timers_deploy_shows_its_progress_to_the_other_nodes(hosts, check):
+    old, run = await hosts.start_old()
+    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
+    node = await hosts.start(with_index(), serves=False)
+    await old.stop()
+    check.hold()
+
+    await until(lambda: recorded(state_of(node).rows))
+
+    check.may_end.set()
+    await until(lambda: state_of(node).is_deployed)
+
+
+# Workers that have only read
+
+
+async def start_reader(hosts, machine, statement=VISIT, **options):
+    """Start a worker that has sent no command, after an older node has run a statement and gone."""
+    old, run = await hosts.start_old()
+    await run(statement)
+    await old.stop()
+    return await hosts.start(machine, serves=False, has_commanded=False, **options)
+
+
+@pytest.mark.parametrize(
+    ("edits", "has_rival", "gives_way"),
+    [
+        ([NO_COUPONS], True, GivesWay.AWAITS_DEPLOY),
+        ([NO_COUPONS], False, GivesWay.NO),
+        ([COUPONS, LIKES], True, GivesWay.NO),
+    ],
+)
+async def test_a_reader_gives_way_at_its_start_only_if_it_drops_a_field_beside_other_code(
+    hosts, edits, has_rival, gives_way
+):
+    await start_reader(hosts, shop(*edits), has_rival=has_rival)
+
+    assert hosts.worker.own.code.gives_way == gives_way
+    assert hosts.worker.leave.is_set() is bool(gives_way)
+
+
+async def test_a_reader_beside_other_code_hands_over_only_for_a_command_that_needs_its_deploy(
+    hosts,
+):
+    machine = shop(COUPONS, LIKES)
+    node = await start_reader(hosts, machine, has_rival=True)
+
+    await node.execute(machine.do, VISIT)
+    assert not hosts.worker.leave.is_set()
+
+    with pytest.raises(NotRunningError, match="hands the node over"):
+        await node.execute(machine.do, LIKE)
+    assert hosts.worker.leave.is_set()
+    assert not state_of(node).is_deployed
+
+
+async def test_a_reader_deploys_no_needed_field_while_another_node_has_other_code(hosts):
+    machine = shop(COUPONS, LIKES)
+    node = await start_reader(hosts, machine)
+    await hosts.start(shop(COUPONS), serves=False, has_commanded=False)
+    await node.query(machine.ask, "0")  # so that it has read the other node's offer
+
+    with pytest.raises(DeployPending):
+        await node.execute(machine.do, LIKE)
+
+    assert state_of(node).runs_jobs
+    assert not state_of(node).is_deployed
+
+
+async def test_a_reader_that_drops_a_field_runs_no_command_beside_other_code(hosts):
+    machine = shop(NO_COUPONS)
+    node = await start_reader(hosts, machine, has_rival=True)
+
+    with pytest.raises(NotRunningError, match="hands the node over"):
+        await node.execute(machine.do, VISIT)
+
+    assert not state_of(node).is_deployed
+
+
+async def test_a_timer_that_needs_a_new_field_makes_no_reader_drop_another(hosts):
+    machine = shop(NO_COUPONS, LIKES)
+    node = await start_reader(hosts, machine, LIKE_LATER)
+
+    await asyncio.sleep(6)
+    assert state_of(node).runs_jobs
+    assert not state_of(node).is_deployed
+
+    await node.execute(machine.do, VISIT)
+    assert state_of(node).is_deployed
+
+
+async def test_a_timer_makes_a_reader_deploy_a_new_field_but_no_new_version(hosts):
+    later_version = "\nclass Later(Shop, version=2): ...\n"
+    release = edited(OLD + later_version, LENIENT, COUPONS, LIKES)
+    node = await start_reader(hosts, release.Later, LIKE_LATER)
+
+    await until(lambda: not state_of(node).watched[NEXT_DUE])
+
+    assert await node.query(release.Shop.ask, "self.likes") == "1"
+    assert state_of(node).version == 1
+
+
+async def test_a_reader_abandons_its_check_when_another_node_becomes_the_service(hosts, check):
+    old, _ = await hosts.start_old()
+    machine = with_index()
+    node = await hosts.start(machine, serves=False, has_commanded=False)
+    await old.stop()
+    await until(lambda: state_of(node).runs_jobs)
+    check.hold()
+    await node.execute(machine.do, VISIT)
+    _, checking = node._core.committer.evaluator._deployer._checking
+
+    await hosts.start(shop(COUPONS))
+
+    await until(checking.cancelled)
+    assert not state_of(node).runs_jobs
+    assert not state_of(node).is_deployed
+
+
 # Deploys that fail
+
+
+async def test_a_lone_node_fails_the_command_whose_deploy_is_refused(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise SchemaError("a row does not fit")
+
+    older = shop()
+    async with builder(older, tmp_path).build() as node:
+        await node.execute(older.do, VISIT)
+
+    machine = shop(COUPONS)
+    async with builder(machine, tmp_path).build() as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(Evaluation, "deploy", refuse)
+            with pytest.raises(NotRunningError, match="outdated code: a row does not fit"):
+                await node.execute(machine.do, VISIT)
+
+        await node.execute(machine.do, VISIT)
+        assert state_of(node).is_deployed
+        assert await node.query(machine.ask, "self.visits") == "2"
 
 
 async def test_a_node_goes_on_after_a_late_duplicate_and_deploys_once_that_is_gone(hosts, caplog):
@@ -416,7 +581,6 @@ async def test_a_background_check_that_loses_its_state_is_repeated_for_the_next_
     assert not state_of(node).is_deployed
     assert not state_of(node).deploy_error
 
-    check.error = None
     await node.execute(machine.do, VISIT)
     assert state_of(node).is_deployed
 
