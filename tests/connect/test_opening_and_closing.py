@@ -4,6 +4,7 @@ import functools
 import os
 import signal
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import timedelta
 
@@ -19,6 +20,8 @@ from support.urls import url as url
 
 from dengine_sm import ConfigError, DEngineError, QueryError, connect, sandbox
 from dengine_sm._connect import exit_hook, opener
+from dengine_sm._connect.calls import dispatcher as dispatcher_module
+from dengine_sm._connect.calls import router
 from dengine_sm.node._internal import core_of
 
 CELL = """
@@ -200,6 +203,39 @@ def test_only_the_outermost_block_closes_the_connection(new):
         assert is_open(connection)
 
     assert not is_open(connection)
+
+
+def test_a_command_that_waits_for_a_service_is_run_by_the_serve_of_its_own_connection(
+    new, monkeypatch
+):
+    # The close of the client's dispatcher would spare the command too, but only for a while.
+    monkeypatch.setattr(router, "FINISH_S", 0)
+    monkeypatch.setattr(dispatcher_module, "FINISH_S", 0)
+    monkeypatch.setattr(dispatcher_module, "_REACH_S", 120)
+    connection = new(Declared, timeout_s=120)
+    of_client = connection._opener.dispatcher()
+
+    with ThreadPoolExecutor() as threads:
+        adding = threads.submit(connection.execute, b"add 1")
+        until(lambda: of_client.router.has_calls, interval_s=0.001)
+        connection.serve()
+
+        assert adding.result() == b"1"
+
+    assert not of_client.is_alive()
+
+
+def test_a_close_that_waits_for_tasks_spares_a_serve_that_begins_meanwhile(new, monkeypatch):
+    connection = new()
+    connection.open()
+    closing = connection._opener.dispatcher()
+    monkeypatch.setattr(closing, "finish_tasks", connection.serve)  # as another thread would
+
+    connection.close()
+
+    assert not closing.is_alive()
+    assert is_open(connection)
+    assert worker_state(connection).node.status().running
 
 
 def test_a_serve_that_cannot_open_is_not_in_effect(new, monkeypatch):
@@ -422,6 +458,20 @@ def test_a_reader_lets_go_of_its_storage_before_a_fork_or_else_the_child_runs_no
     assert (parents in process.never_finalized) is not runs_hooks
 
 
+def test_a_child_does_not_share_the_storage_that_its_parents_reader_had_open(
+    new, process, tmp_path
+):
+    with new(Counter, backend="sqlite") as writing:
+        writing.execute(Counter.add)
+        reading = new(Counter, readonly=True)
+        assert reading.query(Counter.read) == 1
+
+    process.fork(runs_hooks=False)
+    reading.close()
+
+    assert {tmp_path / "data"} == opener._INHERITED
+
+
 def test_local_queries_let_go_of_the_storage_before_a_fork_and_at_a_close(new, process):
     new(Counter, backend="sqlite").execute(Counter.add)
     standby = new(Counter)
@@ -460,3 +510,43 @@ def test_a_child_keeps_a_connection_that_its_parent_closes_from_being_finalized(
 
     assert process.never_finalized == [parents]
     process.never_finalized.clear()  # it is closed already
+
+
+def test_a_child_forgets_both_dispatchers_of_a_serve_that_is_beginning(new, process):
+    connection = new(Declared)
+    of_client = connection._opener.dispatcher()
+    connection._opener.begin_serving("a call")
+    of_service = connection._opener.dispatcher()
+
+    process.fork()
+
+    assert process.never_finalized == [of_service, of_client]
+
+
+def test_a_child_forgets_its_parents_connection_to_servers(new, process):
+    connection = new(where="127.0.0.1:1")
+    parents = connection._opener.dispatcher()
+
+    process.fork()
+
+    assert process.never_finalized == [parents]
+    assert connection._opener.dispatcher() is not parents
+
+
+@pytest.mark.parametrize(
+    ("has_gevent", "is_primary", "warns"),
+    [(True, True, True), (True, False, False), (False, True, False)],
+)
+def test_a_child_warns_only_if_its_parent_runs_the_node_under_gevent(
+    new, process, monkeypatch, caplog, has_gevent, is_primary, warns
+):
+    monkeypatch.setattr(opener, "is_patched", lambda: has_gevent)
+    connection = new(Declared)
+    connection._opener.dispatcher()
+    if is_primary:
+        connection.serve()
+
+    process.fork()
+    connection._opener.dispatcher()
+
+    assert ("forked under gevent" in caplog.text) is warns

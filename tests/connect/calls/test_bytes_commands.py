@@ -8,7 +8,14 @@ from connect.custom_connections import data as data
 from connect.custom_connections import opened as opened
 from connect.served_machines import Declared, DeclaredHundreds
 
-from dengine_sm import ClientError, ConfigError, NodeBuilder, Rejected, UpgradeRequiredError
+from dengine_sm import (
+    ClientError,
+    ConfigError,
+    NodeBuilder,
+    Rejected,
+    UpgradeRequiredError,
+    connect_async,
+)
 from dengine_sm._connect import custom_connection
 from dengine_sm._connect.custom.sender import CustomSender
 from dengine_sm.errors import CommitLogError, UnsupportedError
@@ -52,6 +59,17 @@ def test_a_query_and_a_watch_take_only_bytes(service):
         service.query("total")
     with pytest.raises(TypeError, match="expected a query as bytes"):
         next(service.watch("total"))
+
+
+async def test_an_async_query_or_watch_without_bytes_is_refused_before_the_connection_opens(data):
+    connection = connect_async(Declared, data)
+
+    with pytest.raises(TypeError, match="expected a query as bytes"):
+        await connection.query("total")
+    with pytest.raises(TypeError, match="expected a query as bytes"):
+        await anext(connection.watch("total"))
+
+    assert not connection._opener.stays_open()
 
 
 def test_a_newer_client_sends_commands_only_if_the_service_understands_them(service, opened, data):

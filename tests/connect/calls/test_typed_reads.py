@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import pytest
 from connect.variants import connecting as connecting
+from support.applications import program
 from support.polling import until
 from support.urls import url as url
 
@@ -28,6 +29,21 @@ from dengine_sm.application.failures import SchemaError, _MigrationPending
 
 ERRORS = []
 """What the next runs of the query raise."""
+
+CELL = """
+    from dataclasses import dataclass
+    from dengine_sm import Machine, query
+
+    @dataclass
+    class Point:
+        x: int
+
+    class Plane(Machine, needs_serve=True):
+        @query
+        def moved(self, point: Point) -> Point:
+            assert type(point) is Point
+            return Point(point.x + 1)
+"""
 
 
 class Tally(Machine, needs_serve=True):
@@ -125,6 +141,15 @@ def test_a_query_sees_the_command_before_it(reader, finished):
         finished(reader.execute(Tally.add, 10))
 
         assert finished(reader.query(Tally.tens)) == tens
+
+
+def test_a_local_query_of_a_redefined_class_takes_and_returns_the_callers_classes(tmp_path):
+    earlier = program(CELL)
+    later = program(CELL)
+
+    with connect(earlier.Plane, tmp_path, local_queries=True) as service, service.serve():
+        for cell in earlier, later:
+            assert service.query(cell.Plane.moved, cell.Point(1)) == cell.Point(2)
 
 
 def test_a_readonly_connection_needs_no_service(service, new_reader, finished):

@@ -6,8 +6,10 @@ import stat
 import pytest
 from connect.stepped_workers import Check, code, soon
 from connect.stepped_workers import host as host
+from connect.stepped_workers import host_on_url as host_on_url
 from support.polling import skip_time
 from support.sums import Sum
+from support.urls import url as url
 
 from dengine_sm import NotRunningError
 from dengine_sm._connect.election.fingerprint import GivesWay
@@ -186,6 +188,15 @@ async def test_a_start_stores_the_retention_and_tells_the_others_of_a_rollback(h
 
     assert host.directory.stored_history() == history
     assert host.worker().state.gave_way_ns() == own.loaded_ns
+
+
+async def test_the_other_hosts_are_not_told_of_the_private_socket(host_on_url):
+    node = await host_on_url.worker().start()
+    log = core_of(node).shared
+
+    await log._membership._announce()  # the next heartbeat
+
+    assert [member.address for member in await log.store.members()] == [""]
 
 
 # Failures
