@@ -180,7 +180,10 @@ def test_a_stale_query_on_a_shared_log_sees_the_commands_of_its_own_connection(u
 
 
 def next_of(watch):
-    return anext(watch) if inspect.isasyncgen(watch) else next(watch)
+    async def in_the_loop():  # the first `anext` ties a generator to the thread's current loop
+        return await anext(watch)
+
+    return in_the_loop() if inspect.isasyncgen(watch) else next(watch)
 
 
 def end(watch, finished):
