@@ -7,6 +7,16 @@
 CONTRIBUTING.md describes these ways. Each mutant changes one place in a copy of the checkout, and
 runs the fast tests near its file up to the first failure. Many mutants change only a speed or the
 timing of a message, so a survivor is a question for a reader, and does not fail the run.
+
+A mutant's name is `FILE FUNCTION: CHANGE`. In a change, `without` leaves out a call, `never` makes
+a condition false, `not` inverts an argument, and `LtE in a < b` puts `<=` in the place of `<`.
+Each line of the output has an outcome, a name, a line number and the test that has failed:
+
+    killed      a test has failed or hung; so all tests have to pass without a mutant
+    survived    all nearby tests have passed
+    unfinished  no test has failed within a minute; try fewer --jobs
+
+After 90 minutes, the remaining mutants are only counted, as `untried`.
 """
 
 import argparse
@@ -193,16 +203,27 @@ def run_tests(tests, checkout, report):
         process.wait()
 
 
+def positive(text):
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(f"expected a whole number above 0, observed {text!r}")
+    return int(text)
+
+
 def parse_arguments():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--draw", type=int, default=100, help="the most mutants to try")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--matching", default="", help="draw from the names that contain this text")
-    parser.add_argument("--without", type=Path, help="leave out the mutants of this earlier output")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="mutants to try at once")
-    return parser.parse_args()
+    add = parser.add_argument
+    add("--draw", type=positive, default=100, help="the most mutants to try (default: 100)")
+    add("--seed", type=int, default=1, help="decides which mutants are drawn (default: 1)")
+    add("--matching", default="", metavar="TEXT", help="draw from the names that contain this text")
+    add("--without", type=Path, metavar="FILE", help="leave out the mutants of this earlier output")
+    add("--jobs", type=positive, default=os.cpu_count(), help="mutants at once (default: all CPUs)")
+
+    arguments = parser.parse_args()
+    if arguments.without and (arguments.without.is_dir() or not arguments.without.exists()):
+        parser.error(f"argument --without: there is no file {arguments.without}")
+    return arguments
 
 
 def draw(arguments):
@@ -224,6 +245,12 @@ def draw(arguments):
 def main():
     arguments = parse_arguments()
     mutants = draw(arguments)
+    if not mutants:
+        sys.exit(
+            f"no mutant is left whose name contains {arguments.matching!r}. A name begins like "
+            "'_loader/load.py given_machine:', and NEARBY_TESTS lists the files."
+        )
+
     sources = [source_of(mutant) for mutant in mutants]
     deadline_s = time.monotonic() + DRAW_LIMIT_S
 
