@@ -14,7 +14,7 @@ from support.virtual_time import VirtualStore
 
 from dengine_sm import Machine, command, query
 from dengine_sm._base.codec import encode
-from dengine_sm.application._runtime import effects
+from dengine_sm.application._runtime import effects, write_lease
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.log.contract import Batch
 
@@ -106,6 +106,10 @@ class ContestedLog:
         effect = effects.Effect(self.progress.base, b"%d" % next(self._ids), {}, encode((0, 0, [])))
         [entry] = effect.entries("rival")
         await self._append_as_rival(entry)
+
+    async def rival_commits_after_a_stall(self, _batch):
+        await asyncio.sleep(write_lease.SILENT_S)
+        await self.rival_commits()
 
     async def schedule_due(self, texts, seconds=0.0):
         """Make timers due, which the node notices at its next command."""

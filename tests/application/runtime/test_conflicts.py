@@ -169,11 +169,7 @@ async def test_a_client_gets_a_command_that_is_too_slow_as_a_failure_of_that_com
 
 
 async def test_a_log_that_is_late_again_and_again_gives_an_error_that_clients_retry(log):
-    async def stall_and_overtake(_batch):
-        await asyncio.sleep(write_lease.SILENT_S)
-        await log.rival_commits()
-
-    log.before["effect"] = [stall_and_overtake] * 4
+    log.before["effect"] = [log.rival_commits_after_a_stall] * 4
 
     with pytest.raises(CommitLogError, match="the log answered too late"):
         await log.node.propose(Journal.write.to_bytes(("a",), {}))

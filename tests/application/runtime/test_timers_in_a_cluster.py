@@ -53,12 +53,8 @@ async def test_a_timer_whose_effect_loses_commits_once(log):
 
 
 async def test_a_reservation_for_one_batch_of_timers_does_not_outlast_its_commit(log):
-    async def stall_and_overtake(_batch):
-        await asyncio.sleep(write_lease.SILENT_S)
-        await log.rival_commits()
-
     await log.schedule_due(["timer 1", "timer 2"], FULL_BATCH_S)
-    log.before["effect"] = [stall_and_overtake]
+    log.before["effect"] = [log.rival_commits_after_a_stall]
 
     assert await log.write("a") == 3
     assert log.kinds.count("reservation") == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextlib import suppress
 
 import pytest
 from application.runtime.contested_log import contested, runs
@@ -27,11 +28,11 @@ async def test_a_stop_ends_the_thread_that_evaluates_and_closes_the_note_of_the_
         await log.schedule_due(["timer"])
         await log.write("a")
         descriptor = log.node._core.committer.evaluator._note._fd
-        os.fstat(descriptor)
+        note = os.fstat(descriptor)
         assert evaluating_threads()
 
-    with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(descriptor)
+    with suppress(OSError):  # the descriptor is closed, unless another file has got its number
+        assert not os.path.samestat(os.fstat(descriptor), note)
     await until_async(lambda: not evaluating_threads())
 
 

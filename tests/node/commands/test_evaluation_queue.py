@@ -175,11 +175,12 @@ async def test_another_thread_cannot_queue_a_request():
 
 async def test_urgent_requests_go_first_in_their_own_order():
     async with running() as (committer, evaluator):
-        callers = [committer.enqueue("a"), committer.enqueue_first(b"urgent")]
-        await evaluator.answer("for urgent", "for a")
+        callers = [committer.enqueue("a")]
+        callers += [committer.enqueue_first(request) for request in (b"1", b"2")]
+        await evaluator.answer("for 1", "for 2", "for a")
 
-    assert evaluator.batches == [[b"urgent", "a"]]
-    assert outcomes_of(callers) == ["for a", "for urgent"]
+    assert evaluator.batches == [[b"1", b"2", "a"]]
+    assert outcomes_of(callers) == ["for a", "for 1", "for 2"]
 
 
 @pytest.mark.parametrize(
@@ -303,7 +304,8 @@ async def test_failed_maintenance_is_repeated_after_a_pause_that_a_request_ends(
         await settle()
 
     assert evaluator.batches == [[], [], ["a"]]
-    assert caplog.messages == ["maintenance is postponed: refused"] * 2
+    messages = [text for name, _, text in caplog.record_tuples if name == "dengine_sm.node"]
+    assert messages == ["maintenance is postponed: refused"] * 2
 
 
 async def test_a_request_that_came_during_failed_maintenance_does_not_wait_for_the_pause():

@@ -324,7 +324,8 @@ async def test_a_log_that_refuses_is_reported_once_until_it_recovers(caplog, is_
         await settle()
         assert not proposer.is_log_refusing
 
-    assert [record.levelno for record in caplog.records] == [level, logging.INFO]
+    levels = [record.levelno for record in caplog.records if record.name == "dengine_sm.node"]
+    assert levels == [level, logging.INFO]
 
 
 @pytest.mark.parametrize(("command", "is_log_refusing"), [(b"four", True), (b"five!", False)])

@@ -64,7 +64,7 @@ async def test_the_state_is_flushed_before_anything_is_deleted(start):
     assert history_of(node) == ([3, 2], 3)
 
 
-async def test_the_session_table_is_saved_so_that_a_crash_needs_no_rebuild(start, caplog):
+async def test_the_session_table_is_saved_so_that_a_crash_needs_no_rebuild(start):
     machine = wallet(1, Survives.KILL)
     node = await start("a", machine, is_shared=False)
     session = await node.open_session()
