@@ -1,7 +1,9 @@
 """Opens the log `embedded` without a node, appends to it, and reads its files."""
 
 import asyncio
-from contextlib import asynccontextmanager
+import os
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.log._embedded import FileLog, FileLogOptions, check_log, read_segment
@@ -45,3 +47,12 @@ def stored(directory):
 def file_starts(directory):
     """Return the log index at which each file begins."""
     return sorted(int(path.stem) for path in directory.glob("*.log"))
+
+
+def open_files_in(directory):
+    """Return the files below a directory that this process has open."""
+    paths = []
+    for descriptor in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):
+            paths.append(Path(os.readlink(f"/proc/self/fd/{descriptor}")))
+    return [path for path in paths if path.is_relative_to(directory)]

@@ -1,13 +1,18 @@
 """When the log `embedded` begins, deletes and closes its files, and what goes into them."""
 
 import asyncio
-import os
 import threading
-from contextlib import suppress
-from pathlib import Path
 
 import pytest
-from log.embedded_logs import SEGMENT_BYTES, append, file_starts, opened, stored, try_append
+from log.embedded_logs import (
+    SEGMENT_BYTES,
+    append,
+    file_starts,
+    open_files_in,
+    opened,
+    stored,
+    try_append,
+)
 
 from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm.errors import CommitLogError, DataLossError, NotRunningError
@@ -40,14 +45,6 @@ def segments_in(directory):
 
 def log_threads():
     return {thread for thread in threading.enumerate() if thread.name == "dengine-sm-log"}
-
-
-def open_files_in(directory):
-    paths = []
-    for descriptor in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):
-            paths.append(Path(os.readlink(f"/proc/self/fd/{descriptor}")))
-    return [path for path in paths if path.is_relative_to(directory)]
 
 
 @pytest.mark.parametrize(("missing_bytes", "starts"), [(1, [1]), (0, [1, 3])])

@@ -3,11 +3,9 @@
 import asyncio
 import hashlib
 import math
-import os
-from contextlib import suppress
 
 import pytest
-from log.embedded_logs import append, opened
+from log.embedded_logs import append, open_files_in, opened
 from log.scripted_cluster import ScriptedCluster, ends
 
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT
@@ -378,9 +376,7 @@ async def test_a_close_leaves_no_open_file_and_no_note_of_an_outage(cluster):
     await cluster.log.close()
 
     assert noted_cause(data_dir) == ""
-    for descriptor in os.listdir("/proc/self/fd"):
-        with suppress(FileNotFoundError):
-            assert not os.readlink(f"/proc/self/fd/{descriptor}").startswith(str(data_dir))
+    assert open_files_in(data_dir) == []
 
 
 async def test_a_log_that_is_not_open_does_not_call_its_store(cluster):

@@ -1,9 +1,8 @@
 """For how long an upgraded node of a shared log waits for the snapshot of another host."""
 
-import asyncio
-
 import pytest
 from log.scripted_cluster import MOMENT_S, ScriptedCluster, ends
+from support.polling import until_async
 
 from dengine_sm.log._outage import REJOIN_S
 from dengine_sm.log._records import (
@@ -29,12 +28,10 @@ async def cluster(tmp_path):
 async def suffer_an_outage(cluster):
     """Let the store fail once, and return when the log under test has reached it again."""
     cluster.store.is_deaf = True
-    while cluster.log.reached_for_s():
-        await asyncio.sleep(MOMENT_S)
+    await until_async(lambda: not cluster.log.reached_for_s(), interval_s=MOMENT_S)
 
     cluster.store.is_deaf = False
-    while not cluster.log.reached_for_s():
-        await asyncio.sleep(MOMENT_S)
+    await until_async(cluster.log.reached_for_s, interval_s=MOMENT_S)
 
 
 # At a version entry
