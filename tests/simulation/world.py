@@ -359,6 +359,7 @@ class World:
         self._patch = pytest.MonkeyPatch()
 
     def __enter__(self):
+        self._hooks = sys.get_asyncgen_hooks()
         for replacement in _replacements():
             self._patch.setattr(*replacement)
         self._patch.setattr(Batch, "__hash__", lambda _: 0)
@@ -375,6 +376,8 @@ class World:
                 thread.greenlet.throw()
             self.scheduler.throw()
         finally:
+            # A loop that ends restores the hooks that it has found, which may be another loop's.
+            sys.set_asyncgen_hooks(*self._hooks)
             self._patch.undo()
 
     def is_overdue(self):
