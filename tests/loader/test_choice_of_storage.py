@@ -17,7 +17,17 @@ STOCK = "from dengine_sm import Machine\nclass Stock(Machine):\n    count: int =
 
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """Installs the `Machine` `stock`, the storage `shelf`, and `plain`, which has no engine."""
+    """Installs the `Machine` `stock`, the storage `shelf`, and `plain`, which has no engine.
+
+    It also installs the log `nothing`, which has no methods.
+    """
+    install(
+        tmp_path,
+        "nothing",
+        imports="from dengine_sm import LogBackend",
+        hook="dengine_sm_commit_logs",
+        returned="LogBackend('nothing', lambda directory, options: object())",
+    )
     install(tmp_path, "shelf")
     install(
         tmp_path, "plain", imports="from support.sums import Sum", returned="Backend('plain', Sum)"
@@ -30,7 +40,7 @@ def site(tmp_path, monkeypatch):
 
     yield
 
-    for name in ("toy_shelf", "toy_plain", "toy_stock"):
+    for name in ("toy_nothing", "toy_shelf", "toy_plain", "toy_stock"):
         sys.modules.pop(name, None)
 
 
@@ -132,18 +142,9 @@ def test_the_options_are_only_for_the_configured_log(tmp_path):
         checked_log("embedded", config("embedded"))
 
 
-def test_a_plugin_whose_log_lacks_methods_is_refused(site, tmp_path):
-    install(
-        tmp_path,
-        "nothing",
-        imports="from dengine_sm import LogBackend",
-        hook="dengine_sm_commit_logs",
-        returned="LogBackend('nothing', lambda directory, options: object())",
-    )
-
+def test_a_plugin_whose_log_lacks_methods_is_refused(site):
     with pytest.raises(PluginError, match="'nothing' breaks the contract"):
         checked_log("nothing", NodeConfig())
-    del sys.modules["toy_nothing"]
 
 
 @pytest.mark.parametrize(

@@ -61,8 +61,8 @@ def quick_node(machine, path, role=DEFAULT_ROLE, commit_log="embedded", **sectio
 async def host(tmp_path):
     """Return a function that starts a node of one shared log; it needs `virtual_time`."""
 
-    async def host(name, machine, role=DEFAULT_ROLE, *, log_name="log", **sections):
-        log = SharedLog(tmp_path / name / "log", Prompt(tmp_path / log_name))
+    async def host(name, machine, role=DEFAULT_ROLE, **sections):
+        log = SharedLog(tmp_path / name / "log", Prompt(tmp_path / "log"))
         node = quick_node(machine, tmp_path / name, role, log, **sections)
         stack.push_async_callback(crash, node)
         await node.start()

@@ -72,9 +72,13 @@ def finished():
         yield lambda call: runner.run(awaited(call)) if inspect.isawaitable(call) else call
 
 
+@pytest.fixture(autouse=True)
+def no_earlier_errors():
+    ERRORS.clear()
+
+
 @pytest.fixture
 def service(tmp_path):
-    ERRORS.clear()
     with connect(Tally, tmp_path) as service, service.serve():
         yield service
 
