@@ -293,6 +293,38 @@ def test_a_sandbox_closes_the_connections_to_its_directory_when_it_begins_and_en
         clock.advance(timedelta(seconds=1))
 
 
+def add_after_next_close(connection, monkeypatch):
+    """Reopen a closed connection, as the last step of another connection's task would."""
+
+    def close_and_add():
+        monkeypatch.setattr(connection._opener, "close", close)
+        close()
+        connection.execute(Plain.add)
+
+    close = connection._opener.close
+    monkeypatch.setattr(connection._opener, "close", close_and_add)
+
+
+def test_a_command_while_a_sandbox_begins_stays_outside_it(new, monkeypatch):
+    connection = new(Plain)
+    add_after_next_close(connection, monkeypatch)
+
+    with sandbox(connection):
+        assert connection.query(Plain.read) == 0
+
+    assert connection.query(Plain.read) == 1
+
+
+def test_a_command_while_a_sandbox_ends_stays_inside_it(new, monkeypatch):
+    connection = new(Plain)
+
+    with sandbox(connection):
+        add_after_next_close(connection, monkeypatch)
+
+    assert not is_open(connection)
+    assert connection.query(Plain.read) == 0
+
+
 def test_a_child_cannot_use_the_sandbox_of_its_parent(new, process):
     connection = new(Plain)
 

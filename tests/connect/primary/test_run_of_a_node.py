@@ -89,6 +89,18 @@ async def test_a_start_replaces_what_a_killed_primary_worker_has_left(host):
     assert stat.S_IMODE(folder.stat().st_mode) == 0o700
 
 
+async def test_a_start_removes_the_file_of_a_process_that_has_died_meanwhile(host):
+    worker = host.worker()
+    log = await begin_start(host, worker)
+    dead = host.directory.socket.with_name("process-1-dead")
+    dead.touch()
+
+    log.may_open.set()
+    await soon(lambda: worker.state.node)
+
+    assert not dead.exists()
+
+
 async def test_a_stop_ends_all_connections_and_removes_the_sockets(host):
     worker = host.worker()
     node = await worker.start()

@@ -24,6 +24,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._loader.options import SetOptions
+from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.config import NodeSection
 from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Role
@@ -105,17 +106,32 @@ async def test_only_a_service_runs_the_overdue_timers_and_the_tasks(alarm, clock
         assert (node.last_applied == left_at) == (role is not SERVICE)
 
 
-async def test_an_overdue_timer_has_run_when_the_start_returns(alarm, clock, monkeypatch):
+@pytest.mark.parametrize(("stopped_s", "rings"), [(4, 0), (5, 1), (10, 1)])
+async def test_a_timer_that_is_due_has_run_when_the_start_returns(
+    alarm, clock, monkeypatch, stopped_s, rings
+):
     async def never(*_):
         await asyncio.Future()
 
     async with alarm() as node:
         await node.execute(Alarm.set, 5)
-    clock.advance(10)
+    clock.advance(stopped_s)
     monkeypatch.setattr("dengine_sm.node._start.steps.run_timer", never)
 
     async with alarm() as node:
-        assert await node.query(Alarm.count) == 1
+        assert await node.query(Alarm.count) == rings
+
+
+async def test_a_snapshot_covers_a_log_of_format_1_when_the_start_returns(alarm, monkeypatch):
+    async def report_old_entries(evaluator):
+        await start(evaluator)
+        return 1
+
+    start = Evaluator.start
+    monkeypatch.setattr(Evaluator, "start", report_old_entries)
+
+    async with alarm() as node:
+        assert node.status().snapshot is not None
 
 
 async def test_a_start_without_timers_commits_nothing(alarm):

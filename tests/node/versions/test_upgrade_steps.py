@@ -531,6 +531,30 @@ async def test_a_repeated_version_entry_neither_delays_a_host_nor_replaces_the_n
     assert await total(await host("third", in_memory(3))) == 15_000
 
 
+async def test_no_handover_is_awaited_at_a_repeated_version_entry(host, monkeypatch):
+    async def note_index(log, index, **options):
+        awaited_at.append(index)
+        await wait_for_handover(log, index, **options)
+
+    await old_host(host)
+    second = await host("second", in_memory(2, accepts=lambda *_: True))
+    await second.propose(b"5000")
+    batch = Batch()
+    batch.add_many([Change("wallet/1", "wallet/2").pack()]).cancel()
+    await core_of(second).log.append(batch)
+    await second.propose(b"5000")
+
+    awaited_at = []
+    wait_for_handover = SharedLog.wait_for_handover
+    monkeypatch.setattr(SharedLog, "wait_for_handover", note_index)
+
+    third = await host("third", in_memory(3))
+
+    changes = await core_of(third).log.version_entries()
+    assert {changes[index] for index in awaited_at} == {Change("wallet/2", "wallet/3")}
+    assert await total(third) == 15_000
+
+
 async def test_a_log_without_a_named_version_gets_the_old_one_before_the_entry(host, monkeypatch):
     async def name_nothing(*_):
         pass
