@@ -46,6 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
     # Without a wheel, as on free-threaded Python, a dependency of the NATS plugin says it is slow.
     config.addinivalue_line("filterwarnings", "ignore:As the c extension couldn't be imported")
+    # protobuf's JSON parser decodes both alphabets of Base64 as URL-safe; Python 3.15 warns of it.
+    config.addinivalue_line("filterwarnings", "ignore:invalid character .* in URL-safe Base64")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -377,6 +377,7 @@ def test_a_task_that_runs_at_the_end_can_send_its_command_and_runs_once(opened, 
         assert (len(runs), later.query(Shop.read)) == (1, 1)
 
 
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_fork_does_not_inherit_serve(opened, tmp_path):
     shop = opened(Shop, tmp_path)
     with shop.serve() as shop:
