@@ -417,6 +417,11 @@ async def test_writes_that_overtake_the_server_end_only_watches_that_miss_someth
             await client.apply([encode_command(Put(b"k", bytes(1000))) for _ in range(200)])
             with pytest.raises(RevisionError):
                 await changes
+
+            # A change before the watch has caught up ends it: it might hide an earlier change.
+            revision, _ = await node.revisions()
+            await until_async(lambda: server._feed.revision == revision)
+            await until_async(lambda: b"kept" in watched(server))
             await client.put(b"kept", b"2")
             assert (await kept).key == b"kept"
             assert not waiting.done()
