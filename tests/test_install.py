@@ -241,7 +241,9 @@ def test_the_demonstration_finds_nothing_wrong(tmp_path):
 
 
 @pytest.mark.skipif(
-    sys.version_info >= (3, 15) or sysconfig.get_platform() != "linux-x86_64",
+    sys.version_info >= (3, 15)
+    or "t" in sys.abiflags
+    or sysconfig.get_platform() != "linux-x86_64",
     reason="RocksDB's binding may have no wheel",
 )
 def test_no_plugin_is_left_out_where_all_of_them_install():

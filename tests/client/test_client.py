@@ -16,7 +16,6 @@ from threading import Thread
 from typing import Any, Self
 from urllib.request import urlopen
 
-import grpc
 import pytest
 from support.cli import cli_async
 from support.polling import until_async
@@ -240,6 +239,7 @@ async def test_nothing_is_sent_to_a_server_that_is_not_there(node: Node) -> None
 
 
 async def test_another_kind_of_server_is_told_of() -> None:
+    grpc = pytest.importorskip("grpc")
     other = grpc.aio.server()
     port = other.add_insecure_port("127.0.0.1:0")
     await other.start()

@@ -8,11 +8,9 @@ import json
 from pathlib import Path
 
 import click
-import grpc
 import pytest
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
-from grpc_reflection.v1alpha import proto_reflection_descriptor_database as reflection
 from releases.installed import checkable
 from support.cli import cli
 
@@ -84,6 +82,9 @@ def fields(message, found):
 
 def routes(address):
     """Return the methods that a server describes by reflection, with their fields."""
+    import grpc
+    from grpc_reflection.v1alpha import proto_reflection_descriptor_database as reflection
+
     found = {}
     with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
         database = reflection.ProtoReflectionDescriptorDatabase(channel)
@@ -126,6 +127,7 @@ def test_what_was_removed_names_its_replacement(words):
 
 
 async def test_routes_and_fields_are_kept(tmp_path):
+    pytest.importorskip("grpc")
     config = NodeConfig(NodeSection(data_dir=tmp_path))
     async with NodeBuilder(config).build() as node, NodeServer(node) as server:
         described = await asyncio.to_thread(routes, server.address)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import attrs
 import pytest
+from releases.installed import checkable
 from support.cli import cli
 
 from dengine_sm import ClientError, NodeBuilder, NodeConfig, Rejected, load_config
@@ -57,9 +58,8 @@ def released_classes():
     """Return each public class, with the parameters that it has had in each release."""
     found = {}
     for file in sorted(Path(__file__).with_name("api").glob("*.txt")):
-        for path, parameters in re.findall(
-            r"^([\w.]+:\w+)(\(.*\))?(?: |$)", file.read_text(), re.M
-        ):
+        text = "\n".join(checkable(file.read_text().splitlines()))
+        for path, parameters in re.findall(r"^([\w.]+:\w+)(\(.*\))?(?: |$)", text, re.M):
             if inspect.isclass(cls := pkgutil.resolve_name(path)):
                 found.setdefault(cls, []).append(re.findall(r"\w+", parameters))
     return found

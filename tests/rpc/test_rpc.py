@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import grpc
 import hpack
 import pytest
 import uvloop
@@ -109,6 +108,7 @@ def serve(service: Service, **options: Any) -> Server:
 
 @pytest.mark.slow
 async def test_answers_grpcio(service: Service) -> None:
+    grpc = pytest.importorskip("grpc")
     options = [("grpc.max_receive_message_length", -1)]
 
     async def stream() -> AsyncIterator[bytes]:
@@ -150,6 +150,8 @@ async def test_answers_grpcio(service: Service) -> None:
 
 
 async def test_our_client_calls_grpcio() -> None:
+    grpc = pytest.importorskip("grpc")
+
     async def double(messages: Any, context: Any) -> AsyncIterator[bytes]:
         async for message in messages:
             yield message * 2

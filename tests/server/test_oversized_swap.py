@@ -6,10 +6,8 @@ from base64 import b64encode
 from urllib.error import HTTPError
 from urllib.request import urlopen
 
-import grpc
 import pytest
 from support.cli import cli_async
-from support.stubs import Stub
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.api import client_pb2 as pb
@@ -44,6 +42,9 @@ async def address(node):
 
 
 async def test_d_engines_service_refuses_it_like_a_put(address):
+    grpc = pytest.importorskip("grpc")
+    from support.stubs import Stub
+
     def send(key, expected, new):
         swap = {"key": key, "expected_value": expected, "new_value": new}
         return service.HandleClientWrite(pb.ClientWriteRequest(command={"compare_and_swap": swap}))

@@ -11,8 +11,11 @@ from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
-import grpc
 import pytest
+
+pytest.importorskip("grpc")
+
+import grpc
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2

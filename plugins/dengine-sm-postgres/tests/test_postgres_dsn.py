@@ -11,6 +11,7 @@ from dengine_sm_postgres._connection import connect
 from dengine_sm_postgres._dsn import options_of, servers_of
 from dengine_sm_postgres._local import programs
 from dengine_sm_postgres._store import PostgresStore
+from psycopg import pq
 
 from dengine_sm import ConfigError
 
@@ -175,7 +176,14 @@ def test_a_bad_option_in_a_url_is_named(name, value):
         ("host=db", {"PGTARGETSESSIONATTRS": "standby"}, "PGTARGETSESSIONATTRS"),
         ("host=db", {"PGSERVICE": "no such one"}, 'service "no such one" not found'),
         ("host=db connect_timeout=soon", {}, "connect_timeout is not a whole number"),
-        ("host=db sslrootcert=system sslmode=require", {}, "verify-full"),
+        pytest.param(
+            "host=db sslrootcert=system sslmode=require",
+            {},
+            "verify-full",
+            marks=pytest.mark.skipif(
+                pq.version() < 160000, reason="before 16, libpq takes `system` for a file's name"
+            ),
+        ),
     ],
 )
 def test_what_a_node_cannot_use_is_refused_by_name(monkeypatch, dsn, variables, cause):
