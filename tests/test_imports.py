@@ -27,6 +27,12 @@ def test_importing_the_package_loads_nothing_heavy():
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
 
 
+def test_the_import_hook_leaves_sysconfig_whole_if_pytest_was_imported_first():
+    paths = "import sysconfig; print(sysconfig.get_paths())"
+
+    assert python(f"import pytest, dengine_sm.kv, wave; {paths}") == python(paths)
+
+
 @pytest.mark.parametrize("package", ["", ".kv", ".rpc", ".client", ".cli"])
 def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     module = importlib.import_module(f"dengine_sm{package}")
