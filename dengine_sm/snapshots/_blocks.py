@@ -7,7 +7,7 @@ import errno
 import os
 import tarfile
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import IO, cast
 
@@ -119,7 +119,7 @@ def _framed(path: Path, blocks: Iterable[bytes], cancelled: threading.Event) -> 
         yield len(data).to_bytes(4, "big") + data
 
 
-def read_blocks(path: Path) -> Iterator[bytes]:
+def read_blocks(path: Path) -> Generator[bytes, None, None]:
     """Yield the blocks that `write_blocks` wrote."""
     with open(path, "rb") as file:
         yield from _blocks_in(file)

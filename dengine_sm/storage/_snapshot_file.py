@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from contextlib import closing
 from itertools import chain
 from pathlib import Path
 from typing import IO, NamedTuple, TypeAlias
@@ -75,10 +76,11 @@ def write_rows(directory: Path, rows: Iterable[tuple[bytes, bytes]]) -> bytes:
     return write_block_stream(directory / SNAPSHOT_FILE, blocks, threading.Event())
 
 
-def read_rows(directory: Path) -> Iterator[Block]:
+def read_rows(directory: Path) -> Generator[Block, None, None]:
     """Yield keys and values of each block of a snapshot."""
     path = directory / SNAPSHOT_FILE
-    return _rows_in(read_blocks(path), path)
+    with closing(read_blocks(path)) as blocks:
+        yield from _rows_in(blocks, path)
 
 
 def read_archived_rows(archive: IO[bytes]) -> Iterator[Block]:
@@ -117,7 +119,8 @@ def install_rows(
         applied_in: reads the last applied log id from the row `STATE`, or raises ValueError.
         expected: the log id at which the snapshot must end.
     """
-    write_in_order(read_rows(directory), directory / SNAPSHOT_FILE, write, applied_in, expected)
+    with closing(read_rows(directory)) as blocks:
+        write_in_order(blocks, directory / SNAPSHOT_FILE, write, applied_in, expected)
 
 
 def write_in_order(

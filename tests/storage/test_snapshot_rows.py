@@ -1,6 +1,7 @@
 """The file `rows.cbor`: which blocks it may have, and the order in which they are installed."""
 
 import pytest
+from log.embedded_logs import open_files_in
 
 from dengine_sm import LogId
 from dengine_sm._base.codec import encode
@@ -55,3 +56,26 @@ async def test_a_block_of_anything_but_pairs_of_bytes_is_refused(tmp_path, block
         [*read_rows(tmp_path)]
 
     assert raised.value.path == tmp_path / SNAPSHOT_FILE
+
+
+def test_a_failed_write_closes_the_snapshot_although_its_error_is_kept(tmp_path):
+    def write(rows):
+        raise OSError("the disk is full")
+
+    write_rows(tmp_path, ROWS)
+
+    with pytest.raises(OSError) as kept:
+        install_rows(tmp_path, write, applied_in, LogId(1, 7))
+
+    assert open_files_in(tmp_path) == []
+    assert kept.match("the disk is full")
+
+
+def test_a_damaged_block_closes_the_snapshot_although_its_error_is_kept(tmp_path):
+    (tmp_path / SNAPSHOT_FILE).write_bytes(b"\0\0\0\1" + encode(7))
+
+    with pytest.raises(SnapshotCorruptionError) as kept:
+        next(read_rows(tmp_path))
+
+    assert open_files_in(tmp_path) == []
+    assert kept.match("not a block of rows")

@@ -49,7 +49,7 @@ def _install(source: Source, start: LogId, rows: PastRows) -> None:
             source.download(start, archive)
             blocks = read_archived_rows(archive)
         elif snapshot := source.snapshot(start):
-            blocks = read_rows(snapshot.directory)
+            blocks = stack.enter_context(closing(read_rows(snapshot.directory)))
         for keys, values in blocks:
             rows.write(dict(zip(keys, values, strict=True)))
             row_count += len(keys)
