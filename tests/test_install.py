@@ -251,6 +251,11 @@ def test_no_plugin_is_left_out_where_all_of_them_install():
     assert find_spec("dengine_sm_rocksdb"), "see rocksdb.log in the environment"
 
 
+@pytest.mark.skipif("t" in sys.abiflags, reason="grpcio needs the GIL")
+def test_the_tests_with_grpcio_are_not_skipped():
+    assert find_spec("grpc")
+
+
 def test_no_install_line_takes_our_names_from_an_index():
     patterns = ["*.md", "docs/**/*.md", "plugins/*/*.md", "deploy/*", "examples/*.py"]
     patterns += ["dengine_sm/**/*.py", "dengine_sm/**/*.tmpl", "plugins/*/src/**/*.py"]
