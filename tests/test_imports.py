@@ -33,6 +33,13 @@ def test_the_import_hook_leaves_sysconfig_whole_if_pytest_was_imported_first():
     assert python(f"import pytest, dengine_sm.kv, wave; {paths}") == python(paths)
 
 
+def test_the_import_hook_never_initializes_sysconfig_itself():
+    # It would wait for the lock of `sysconfig` while it holds the lock of all imports.
+    ask_no_more = "import sysconfig; sysconfig.get_path = None"
+
+    assert python(f"import pytest, dengine_sm; {ask_no_more}; import dengine_sm.errors, wave") == ""
+
+
 @pytest.mark.parametrize("package", ["", ".kv", ".rpc", ".client", ".cli"])
 def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     module = importlib.import_module(f"dengine_sm{package}")

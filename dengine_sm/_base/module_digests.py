@@ -56,6 +56,16 @@ They have no `origin`, because a module does not exist yet when the import hook 
 """
 
 
+def prepare_for_hook() -> None:
+    """Find the standard library; call this before the import hook is installed.
+
+    The first use of `sysconfig` takes a lock and imports a module. Within the hook, that would run
+    the hook again on a half-initialized `sysconfig`, or deadlock with another thread.
+    """
+    if not is_frozen():
+        _standard_library()
+
+
 def note_import(name: str, file: object) -> None:
     """Read the file of a module that is being imported, if it may be an application's.
 
