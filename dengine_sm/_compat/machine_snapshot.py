@@ -7,6 +7,7 @@ the timers and for each field.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from contextvars import copy_context
 from itertools import chain, islice
 from pathlib import Path
@@ -33,11 +34,12 @@ def install(state: ApplicationState, directory: Path) -> None:
     """Write the rows of an old snapshot into an empty state."""
     context = copy_context()
     context.run(GROWS_AS_RELEASED.set, True)
-    context.run(_install, state, directory)
+    with closing(read_blocks(directory / "machine.cbor")) as encoded:
+        context.run(_install, state, directory, encoded)
 
 
-def _install(state: ApplicationState, directory: Path) -> None:
-    blocks = map(decode_prefix, read_blocks(directory / "machine.cbor"))
+def _install(state: ApplicationState, directory: Path, encoded: Iterator[bytes]) -> None:
+    blocks = map(decode_prefix, encoded)
     try:
         term, index, time_ms, elapsed_ms, version, nodes, sessions, users, *_ = next(blocks)
         timer_count = next(blocks)

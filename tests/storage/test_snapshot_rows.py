@@ -5,7 +5,8 @@ from log.embedded_logs import open_files_in
 
 from dengine_sm import LogId
 from dengine_sm._base.codec import encode
-from dengine_sm.errors import SnapshotCorruptionError
+from dengine_sm._compat import machine_snapshot
+from dengine_sm.errors import SnapshotCorruptionError, SnapshotError
 from dengine_sm.storage import _rows
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._snapshot_file import (
@@ -79,3 +80,13 @@ def test_a_damaged_block_closes_the_snapshot_although_its_error_is_kept(tmp_path
 
     assert open_files_in(tmp_path) == []
     assert kept.match("not a block of rows")
+
+
+def test_a_damaged_snapshot_of_the_first_format_is_closed_although_its_error_is_kept(tmp_path):
+    (tmp_path / "machine.cbor").write_bytes(b"\0\0\0\1" + encode(7))
+
+    with pytest.raises(SnapshotError) as kept:
+        machine_snapshot.install(None, tmp_path)
+
+    assert open_files_in(tmp_path) == []
+    assert kept.match("not a machine's snapshot")
