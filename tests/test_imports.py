@@ -37,7 +37,7 @@ def test_the_import_hook_never_initializes_sysconfig_itself():
     # It would wait for the lock of `sysconfig` while it holds the lock of all imports.
     ask_no_more = "import sysconfig; sysconfig.get_path = None"
 
-    assert python(f"import pytest, dengine_sm; {ask_no_more}; import dengine_sm.errors, wave") == ""
+    assert python(f"import pytest, dengine_sm; {ask_no_more}; import dengine_sm.kv, wave") == ""
 
 
 @pytest.mark.parametrize("package", ["", ".kv", ".rpc", ".client", ".cli"])
