@@ -32,7 +32,8 @@ class InOrderOfHashes(Tally):
 
 class WithTheTime(Tally):
     def packed(self, counts):
-        return gzip.compress(json.dumps(counts, sort_keys=True).encode())
+        # None means the current time, which is the default only before Python 3.14.
+        return gzip.compress(json.dumps(counts, sort_keys=True).encode(), mtime=None)
 
 
 class SortsTheKeys(Tally):
