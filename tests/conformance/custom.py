@@ -700,13 +700,19 @@ class AuditedBank(DurableBank):
         super().stop()
 
 
+class ClosedWhenCollected(sqlite3.Connection):
+    """From Python 3.13 on, a plain connection warns if it is collected while it is open."""
+
+    def __del__(self):
+        self.close()
+
+
 class LeavesACursorOpen(AuditedBank):
     clause, finding = "READ-1", "beside an idle reader"
 
     def get(self, key):
-        self.readers.cursor = sqlite3.connect(self.directory / "audit").execute(
-            "SELECT * FROM audit"
-        )
+        db = ClosedWhenCollected(self.directory / "audit", check_same_thread=False)
+        self.readers.cursor = db.execute("SELECT * FROM audit")
         return super().get(key)
 
 
