@@ -33,6 +33,9 @@ REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py", "ddf9d21/batches.p
 def test_a_program_runs_to_its_end(name, tmp_path):
     if "url_of" in (PROGRAMS / name).read_text():
         skip_without_postgres()
+    if name == "f783c63/backup_target.py" and sys.version_info >= (3, 13):
+        pytest.skip("from Python 3.13 on, its Path.glob hides an outage, which the kit finds")
+
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
     environ["DENGINE_SM_EFFORT"] = str(EFFORT)
     own, *shared = import_paths(Path(name).parent.name)
