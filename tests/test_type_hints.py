@@ -67,3 +67,7 @@ def test_the_hints_of_every_public_function_method_and_class_resolve():
 def test_a_hint_from_a_later_tier_is_the_class_itself():
     assert get_type_hints(dengine_sm.Node.range)["request"] is kv.Range
     assert get_type_hints(dengine_sm.Node.machine_class.fget)["return"] == type[dengine_sm.Machine]
+
+
+def test_a_method_that_is_watched_in_tasks_has_its_own_hints():
+    assert [*get_type_hints(dengine_sm.Node.execute)] == ["call", "args", "kwargs", "return"]

@@ -169,6 +169,8 @@ class _WatchedMethod(_StandIn):
 
     def __init__(self, function: Callable[..., Any], *, is_command: bool) -> None:
         update_wrapper(self, function)
+        # Since Python 3.14, `update_wrapper` leaves these out, so those of `_StandIn` would show.
+        self.__annotations__ = function.__annotations__
         self._is_command = is_command
 
     def __get__(self, connection: object, owner: type | None = None) -> Any:
