@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 from dengine_sm.config import (
@@ -49,6 +50,10 @@ POSTGRES_SETTINGS = {
 def shrink_fixed_caches() -> None:
     """Scale down the caches of this process. It must not have opened a state yet."""
     for module_name, constant, small in _FIXED_CACHES:
+        package = module_name.partition(".")[0]
+        if not find_spec(package):
+            continue  # RocksDB's binding does not install on every Python
+
         full = getattr(import_module(module_name), constant)
 
         # Other modules may have imported the constant by its name.
