@@ -359,6 +359,7 @@ def test_a_read_cache_is_loaded_again_if_the_node_has_another_history(cluster):
     assert worker._local()._source[1]() is not first
 
 
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_a_read_only_connection_survives_trimming_and_a_fork(cluster, monkeypatch):
     service, reader = cluster("a"), cluster("none", readonly=True)
     service.execute(Notes.add)

@@ -145,6 +145,7 @@ def test_reads_past_the_noted_end_only_after_a_power_failure(data, tmp_path, siz
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["file", "sqlite"])
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_no_reader_sees_what_a_killed_node_has_not_acknowledged(tmp_path, monkeypatch, backend):
     def counts(directory):
         exported = cli("export", tmp_path / f"{next(numbers)}.sqlite", "--target", directory).stdout
