@@ -170,6 +170,7 @@ def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not find_spec("dengine_sm_rocksdb"), reason="the README runs on RocksDB")
 def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     readme = (ROOT / "README.md").read_text()
     blocks = re.findall(r"```\w+\n(.*?)```", readme, re.S)
