@@ -35,6 +35,8 @@ def test_a_program_runs_to_its_end(name, tmp_path):
         skip_without_postgres()
     if name == "f783c63/backup_target.py" and sys.version_info >= (3, 13):
         pytest.skip("from Python 3.13 on, its Path.glob hides an outage, which the kit finds")
+    if name == "63291a5/mirror_warnings.py" and sys.version_info >= (3, 15):
+        pytest.skip("it passes SQLite's timeout by position, which Python 3.15 refuses")
 
     environ = {key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM")}
     environ["DENGINE_SM_EFFORT"] = str(EFFORT)
