@@ -68,7 +68,7 @@ test-peers: $(INSTALLED)
 # `make test-python PYTHON=python3.14 VENV=.venv-3.14`.
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
-	  tests/test_imports.py \
+	  tests/test_imports.py tests/test_type_hints.py \
 	  tests/simple/test_plain.py tests/simple/test_simple_names.py tests/log/test_tls_authorities.py \
 	  plugins/dengine-sm-sqlite/tests/test_sqlite_without_close.py \
 	  $$($(BIN)/python -c 'import dengine_sm_rocksdb' 2>/dev/null && echo $(ROCKSDB)/tests) \

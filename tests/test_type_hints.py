@@ -71,3 +71,11 @@ def test_a_hint_from_a_later_tier_is_the_class_itself():
 
 def test_a_method_that_is_watched_in_tasks_has_its_own_hints():
     assert [*get_type_hints(dengine_sm.Node.execute)] == ["call", "args", "kwargs", "return"]
+
+
+def test_a_task_has_the_hints_of_its_function():
+    @dengine_sm.task
+    def send(to: str) -> None:
+        pass
+
+    assert get_type_hints(send) == {"to": str, "return": type(None)}
