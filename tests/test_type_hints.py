@@ -6,6 +6,7 @@ An annotation that names a module which must not be imported at the start needs 
 import importlib
 import inspect
 import re
+import sys
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import get_overloads, get_type_hints
@@ -79,3 +80,16 @@ def test_a_task_has_the_hints_of_its_function():
         pass
 
     assert get_type_hints(send) == {"to": str, "return": type(None)}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are evaluated at once")
+def test_the_wrapper_of_a_task_may_name_an_undefined_type():
+    def send(to: str) -> None:
+        pass
+
+    def wrapper(*arguments: Undefined):  # noqa: F821
+        pass
+
+    wrapper.__wrapped__ = send
+
+    assert dengine_sm.task(wrapper).name == "wrapper"
