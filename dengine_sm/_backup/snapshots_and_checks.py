@@ -41,8 +41,8 @@ _MOST_BRANCHES = 64
 start with `auto_restore` fast: each such start downloads all of these branches, and adds two.
 """
 _MOST_INHERITED = 90
-"""The same kind of limit for the log ranges in earlier branches that follow the newest snapshot.
-Each start with `auto_restore` downloads all of these ranges, and they are never merged.
+"""If the newest snapshot is followed by more log ranges in earlier branches, the backup gets a new
+snapshot. Each start with `auto_restore` downloads all of these ranges, and they are never merged.
 """
 _MOST_WATCHED = 50_000
 

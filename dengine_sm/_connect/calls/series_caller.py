@@ -25,7 +25,10 @@ _MOST_CALLS = 2 * MAX_BATCH_COMMANDS
 That is enough for two attempts of the largest size.
 """
 _MOST_BYTES = 2 * MAX_BATCH_BYTES
-"""The same limit as `_MOST_CALLS`, for the bytes of those calls' commands."""
+"""Reading the input also pauses while the commands without an outcome have this many bytes.
+
+That is enough for two attempts of the largest size.
+"""
 _TURN_ITEMS = 128
 """An async caller yields to its event loop each time that it has read this many items."""
 _END: Any = object()

@@ -36,8 +36,8 @@ _BUDGET_S = 1.5
 replayed twice, once for each of its ends.
 """
 _LENIENT_BUDGET_S = 0.25
-"""The same budget for a chain of lenient links. It is smaller, since most lenient links do not
-really connect two items.
+"""The time that a machine's slowdown may add to building one chain of lenient links. It is less
+than `_BUDGET_S`, since most lenient links do not really connect two items.
 """
 
 

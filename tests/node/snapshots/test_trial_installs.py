@@ -174,7 +174,7 @@ class Stamped(Sum):
 
 
 class Growing(Sum):
-    """Its state gives another snapshot after a load, and the empty state cannot be saved."""
+    """A machine that saves another snapshot after a load, and cannot save its empty state."""
 
     def save(self, path):
         if not self.total:
