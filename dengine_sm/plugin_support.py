@@ -25,6 +25,7 @@ from dengine_sm.errors import ConfigError
 from dengine_sm.files import make_directory, remove_directory
 from dengine_sm.log._logins import LoginBackoff, TlsFiles
 from dengine_sm.log._records import Position, check_record
+from dengine_sm.log._records import delayed_record as delayed_record  # only for the log `etcd`
 from dengine_sm.log._retry import InDoubtError, RetryPolicy
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.store import LogStore

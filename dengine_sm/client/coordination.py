@@ -82,7 +82,10 @@ class Lease:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease has certainly not expired; a revocation is noticed with a delay."""
+        """Whether the lease has not expired; a revocation is noticed with a delay.
+
+        This relies on the log's clock, whose limits are on the page "Guarantees".
+        """
         return self._left_s() > 0
 
     async def wait_lost(self) -> None:

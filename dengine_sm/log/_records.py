@@ -205,7 +205,7 @@ def pack_commands(
     magic = _ENVELOPES_MAGIC if envelopes else _MAGIC
     if commands and type(commands[0]) is VersionEntry:  # nodes of 0.4.0 have to stop there too
         magic = _VERSION_MAGIC
-    return magic + zlib.crc32(body).to_bytes(4, "big") + body
+    return _framed(magic, body)
 
 
 def unpack_commands(record: Record) -> tuple[int, int, int, list[bytes]] | None:
@@ -237,6 +237,33 @@ def check_record(record: Record) -> None:
     elif record.data != SEAL:
         _refuse_newer(record)
         _refuse_mislabelled(record)
+
+
+def delayed_record(record: Record, delay_ms: int) -> Record:
+    """Return the record for a retry, `delay_ms` after the attempt that has sent `record`.
+
+    This is for etcd, which has no clock, so that `stored_ms` is the writer's time. That time and
+    both times of the entries move together. If only `stored_ms` moved, the log's clock would pause;
+    a record that arrives late would undo the pause, and leases would end early.
+
+    The result is `record` itself if it has no commands, or if later times would change its size,
+    by which etcd's store recognizes a duplicate.
+    """
+    magic = record.data[:4]
+    if record.kind != "log" or magic not in _MAGICS:
+        return record
+
+    number, time_ms, elapsed_ms, *rest = decode_prefix(_checked_body(record))
+    body = encode([number, time_ms + delay_ms, elapsed_ms + delay_ms, *rest])
+    data = _framed(magic, body)
+    if len(data) != len(record.data):
+        return record
+
+    return record._replace(data=data, stored_ms=record.stored_ms + delay_ms)
+
+
+def _framed(magic: bytes, body: bytes) -> bytes:
+    return magic + zlib.crc32(body).to_bytes(4, "big") + body
 
 
 def _checked_body(record: Record) -> memoryview:

@@ -38,7 +38,7 @@ import time
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.etcd.messages import pb
@@ -52,7 +52,7 @@ from dengine_sm.log.store import (
     Space,
     StoreUnavailableError,
 )
-from dengine_sm.plugin_support import check_record
+from dengine_sm.plugin_support import check_record, delayed_record
 from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._blobs import Blob, Blobs, Keys
@@ -87,6 +87,14 @@ A member gives a watch the ID that the client asks for, whereas grpc-proxy choos
 """
 
 logger = logging.getLogger("dengine_sm.log")
+
+
+class _Attempt(NamedTuple):
+    """A call of `append`, with its time by the monotonic clock and by the wall clock."""
+
+    key: int
+    began_s: float
+    wall_ms: int
 
 
 class _Watch:
@@ -182,6 +190,9 @@ class EtcdStore:
         self._compact_s = _COMPACT_S
         self._has_deleted = False
         """Whether this store may have deleted keys since it last asked for a compaction."""
+
+        self._first_attempt: _Attempt | None = None
+        """The first attempt to append the newest record; a node appends one record at a time."""
 
         keys = Keys(self._root, self._range, self._set, self._delete, self._compact)
         self._blobs = Blobs(keys, options.timeout_s)
@@ -373,7 +384,7 @@ class EtcdStore:
         """
         name = b"%016x-%d" % (key, len(data))
         page = after.position // _PAGE
-        value = _RECORD.pack(_KINDS.index(kind), time.time_ns() // 1_000_000) + data
+        value = self._value_of_attempt(key, kind, data)
         while True:
             path = self._page_key(page) + name
             head = self._head_key
@@ -413,6 +424,19 @@ class EtcdStore:
             position, page = await self._find(name, page, after)
             if position:
                 return position
+
+    def _value_of_attempt(self, key: int, kind: str, data: bytes) -> bytes:
+        """Return the value to store for a record; a retry gets later times."""
+        first = self._first_attempt
+        if first is None or first.key != key:
+            first = _Attempt(key, time.monotonic(), time.time_ns() // 1_000_000)
+            self._first_attempt = first
+            record = Record(0, key, kind, data, first.wall_ms)
+        else:
+            delay_ms = int((time.monotonic() - first.began_s) * 1000)
+            record = delayed_record(Record(0, key, kind, data, first.wall_ms), delay_ms)
+
+        return _RECORD.pack(_KINDS.index(kind), record.stored_ms) + record.data
 
     async def _find(self, name: bytes, first_page: int, after: Place) -> tuple[int, int]:
         """Look for a record from `first_page` on, by the last part of its key.

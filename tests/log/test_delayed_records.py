@@ -1,0 +1,41 @@
+"""A retry of a record on etcd has later times, and differs in nothing else."""
+
+import pytest
+
+from dengine_sm.log._records import SEAL, delayed_record, pack_commands
+from dengine_sm.log._version_entries import VersionEntry
+from dengine_sm.log.store import Record
+
+BATCHES = {
+    "commands": ([b"pay", b""], []),
+    "envelopes": ([b"pay", bytes(16) + b"pay"], [1]),
+    "a version entry": ([VersionEntry(b"pay")], []),
+}
+
+
+def sent_at(elapsed_ms, batch="commands"):
+    """Return the record that a node sends at an elapsed time; its wall clock is far ahead."""
+    wall_ms = 1_700_000_000_000 + elapsed_ms
+    return Record(0, 7, "log", pack_commands(7, (wall_ms, elapsed_ms), *BATCHES[batch]), wall_ms)
+
+
+@pytest.mark.parametrize("batch", BATCHES)
+def test_a_retry_is_the_record_that_would_have_been_sent_later(batch):
+    assert delayed_record(sent_at(1000, batch), 300) == sent_at(1300, batch)
+
+
+@pytest.mark.parametrize("longest_ms", [23, 2**8 - 1, 2**16 - 1, 2**32 - 1])
+def test_a_record_keeps_all_its_times_if_its_size_would_change(longest_ms):
+    record = sent_at(longest_ms - 1)
+
+    assert delayed_record(record, 1) == sent_at(longest_ms)
+    assert delayed_record(record, 2) == record
+
+
+@pytest.mark.parametrize(
+    ("kind", "data"), [("log", b""), ("log", b"hello, world"), ("log", SEAL), ("state", b"DSM2")]
+)
+def test_a_record_without_commands_stays_as_it_is(kind, data):
+    record = Record(0, 7, kind, data, 5000)
+
+    assert delayed_record(record, 300) == record
