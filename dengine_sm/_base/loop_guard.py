@@ -48,13 +48,22 @@ async def wait_shielded(task: asyncio.Future[Any], why_cancelled: str) -> None:
 
     If the task itself is cancelled, raise `NotRunningError` with the text `why_cancelled`.
     """
+    await wait_quietly(task)
+    if task.cancelled():
+        raise NotRunningError(why_cancelled)
+    task.result()
+
+
+async def wait_quietly(task: asyncio.Future[Any]) -> None:
+    """Wait for a task that goes on if the caller is cancelled; asyncio does not log its error.
+
+    From Python 3.14 on, `asyncio.shield` logs an error that follows the cancellation, even if the
+    caller goes on to handle that error.
+    """
     # The callback retrieves the task's error. Otherwise, asyncio would log that error as never
     # retrieved if the caller is cancelled.
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     await asyncio.wait([task])
-    if task.cancelled():
-        raise NotRunningError(why_cancelled)
-    task.result()
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.library_errors import raise_catchable
+from dengine_sm._base.loop_guard import wait_quietly
 from dengine_sm._base.overload.shed import LIMIT
 from dengine_sm._base.shortage import free_reserve
 
@@ -77,7 +78,8 @@ async def in_thread(function: Callable[..., T], *args: Any) -> T:
 
     running = asyncio.ensure_future(run())
     try:
-        return await asyncio.shield(running)
+        await wait_quietly(running)
+        return running.result()
     except asyncio.CancelledError:
         with suppress(Exception):
             await running

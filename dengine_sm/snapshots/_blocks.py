@@ -11,6 +11,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import IO, cast
 
+from dengine_sm._base.loop_guard import wait_quietly
 from dengine_sm._base.platform import sync_data
 from dengine_sm.errors import SnapshotError
 from dengine_sm.files import require_room, storage_errors
@@ -62,11 +63,11 @@ async def write_hashed(
 
     writing = asyncio.ensure_future(asyncio.to_thread(write))
     try:
-        return await asyncio.shield(writing)
+        await wait_quietly(writing)
+        return writing.result()
     except asyncio.CancelledError:
         cancelled.set()
         await asyncio.wait([writing])
-        writing.exception()
         raise
     finally:
         # The thread has not run if the process is exiting, so `release` is called here instead.

@@ -273,7 +273,7 @@ async def test_a_takeover_that_is_overtaken_restores_again(monkeypatch, number):
     assert await life(node_on("last")) == 4
 
 
-async def test_a_cancelled_start_leaves_the_directory_empty(monkeypatch):
+async def test_a_cancelled_start_leaves_the_directory_empty(monkeypatch, caplog):
     await life(node_on("a"))
 
     async def cancel():
@@ -287,6 +287,7 @@ async def test_a_cancelled_start_leaves_the_directory_empty(monkeypatch):
     assert starting.cancelled()
     assert branches() == [1]
     assert os.listdir("b") == ["LOCK"]
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
 
 
 @slow
