@@ -129,7 +129,10 @@ class MachineOnEngine(BaseStateMachine):
                 with self._storage.errors("close"):
                     self._storage.close_store()
             finally:
-                self._files = None
+                # Free-threaded Python may free the object late if another thread has created it.
+                files, self._files = self._files, None
+                if files is not None:
+                    files.close()
 
     def flush(self) -> None:
         """Make everything applied durable."""

@@ -77,6 +77,16 @@ async def test_a_reader_outlives_nodes_and_sees_what_they_see(tmp_path, backend)
     assert open_files(tmp_path) == []
 
 
+async def test_a_stop_closes_the_files_without_waiting_for_python_to_free_them(tmp_path, backend):
+    """Free-threaded Python frees an object only when the thread that has created it runs again."""
+    async with node_of(Inventory, tmp_path, backend=backend) as node:
+        await node.execute(Inventory.add, "chair")
+        not_freed = application_of(node)._files
+
+    assert not_freed is not None
+    assert open_files(tmp_path) == []
+
+
 async def test_a_defragmentation_ends_a_state(tmp_path, backend):
     async with node_of(Inventory, tmp_path, backend=backend) as node:
         await node.execute(Inventory.add, "chair")
