@@ -242,9 +242,9 @@ def check_record(record: Record) -> None:
 def delayed_record(record: Record, delay_ms: int) -> Record:
     """Return the record for a retry, `delay_ms` after the attempt that has sent `record`.
 
-    This is for etcd, which has no clock, so that `stored_ms` is the writer's time. That time and
-    both times of the entries move together. If only `stored_ms` moved, the log's clock would pause;
-    a record that arrives late would undo the pause, and leases would end early.
+    This is for etcd, which has no clock, so that `stored_ms` is the writer's time. The entries'
+    times move along with it. If only `stored_ms` moved, the log's clock would pause; a record that
+    arrives late would undo the pause, and leases would end early.
 
     The result is `record` itself if it has no commands, or if later times would change its size,
     by which etcd's store recognizes a duplicate.
@@ -254,12 +254,16 @@ def delayed_record(record: Record, delay_ms: int) -> Record:
         return record
 
     number, time_ms, elapsed_ms, *rest = decode_prefix(_checked_body(record))
-    body = encode([number, time_ms + delay_ms, elapsed_ms + delay_ms, *rest])
-    data = _framed(magic, body)
+    stored_ms = record.stored_ms + delay_ms
+    # The entries' wall-clock time stands still while it is ahead of the writer's clock.
+    if time_ms < stored_ms:
+        time_ms = min(time_ms + delay_ms, stored_ms)
+
+    data = _framed(magic, encode([number, time_ms, elapsed_ms + delay_ms, *rest]))
     if len(data) != len(record.data):
         return record
 
-    return record._replace(data=data, stored_ms=record.stored_ms + delay_ms)
+    return record._replace(data=data, stored_ms=stored_ms)
 
 
 def _framed(magic: bytes, body: bytes) -> bytes:
