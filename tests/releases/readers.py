@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 DATA = Path(__file__).with_name("data")
 HAS_SAME_BYTECODE = sys.version_info[:2] == (3, 11)
 """With other bytecode, the quarantined task and timer of 0.3.0 count as edited, and run."""
@@ -18,6 +20,14 @@ def archive_of(release):
 def import_paths(release):
     """A release's own folder comes first, since several have stored a module named `shop`."""
     return DATA / release, DATA, DATA.parents[1]
+
+
+def skip_unless_readable(release, case):
+    """Skip a case whose script needs a package that does not install on every Python."""
+    if release == "117e0d6" and "sessions" in case:
+        pytest.importorskip("grpc")
+    if release == "f783c63" and "strict" not in case:
+        pytest.importorskip("grpc")
 
 
 class Reader:
@@ -47,6 +57,8 @@ class Reader:
         With `goes_on`, also use what it has besides its rows, such as idempotency keys, tasks,
         timers and history. That takes several times as long, and does not depend on the backend.
         """
+        skip_unless_readable(self._release, case)
+
         if self._release == "601bf51" and "machine" in case and not HAS_SAME_BYTECODE:
             goes_on = False
         request = [os.getcwd(), case, "all" if goes_on else "contents", *log]

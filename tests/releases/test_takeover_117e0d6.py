@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from releases.data.read_1602308 import unpack
-from releases.readers import DATA, Reader, archive_of
+from releases.readers import DATA, Reader, archive_of, skip_unless_readable
 from support.cli import cli, cli_json
 
 pytestmark = pytest.mark.slow
@@ -32,6 +32,8 @@ asyncio.run(show(sys.argv[1]))
 
 @pytest.mark.parametrize("case", ["sessions-memory-backup", "machine-file-backup"])
 def test_an_empty_directory_is_restored_from_a_backup_of_117e0d6(case, tmp_path, monkeypatch):
+    skip_unless_readable("117e0d6", case)
+
     monkeypatch.chdir(tmp_path)
     unpack(ARCHIVE, case)
     environ = os.environ | {"PYTHONPATH": os.pathsep.join([str(DATA), str(DATA.parents[1])])}
