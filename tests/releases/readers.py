@@ -28,6 +28,8 @@ def skip_unless_readable(release, case):
         pytest.importorskip("grpc")
     if release == "f783c63" and "strict" not in case:
         pytest.importorskip("grpc")
+    if release == "601bf51" and "backup" in case:
+        pytest.importorskip("dengine_sm_lmdb")
 
 
 class Reader:

@@ -33,6 +33,8 @@ REPEATS |= {"5b34d7f/plain_classes.py", "637d940/serving.py", "ddf9d21/batches.p
 def test_a_program_runs_to_its_end(name, tmp_path):
     if "url_of" in (PROGRAMS / name).read_text():
         skip_without_postgres()
+    if name == "f783c63/settings.py":
+        pytest.importorskip("dengine_sm_lmdb")
     if name == "f783c63/backup_target.py" and sys.version_info >= (3, 13):
         pytest.skip("from Python 3.13 on, its Path.glob hides an outage, which the kit finds")
     if name == "63291a5/mirror_warnings.py" and sys.version_info >= (3, 15):

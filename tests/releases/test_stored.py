@@ -154,6 +154,8 @@ async def test_data_of_d706cf8_opens_whole_and_the_original_is_kept(stored, case
 
 @pytest.mark.slow
 async def test_replay_has_the_limits_rejections_and_evictions_of_d706cf8(stored):
+    pytest.importorskip("dengine_sm_lmdb")
+
     expected = stored("d706cf8/edges")
     probes = [encode([5, session, 2, [3, b"probe", b"never", None]]) for session in range(1, 60)]
 

@@ -37,6 +37,8 @@ def case(request, unpacked, tmp_path, monkeypatch):
     if "backup" not in request.param:
         cli("verify", "data")
         return request.param
+
+    pytest.importorskip("dengine_sm_lmdb")
     cli("verify", "backup.tar")
     cli("restore", "backup.tar", "--data-dir", "data")
     return request.param.replace("sqlite", "lmdb")  # a backup fits every backend
