@@ -163,6 +163,9 @@ with connect(Counter, "data/"), connect(Counter, "data/") as standby:
 )
 @pytest.mark.full_exit
 def test_a_program_runs_without_a_message(tmp_path, text, expected):
+    if PATCH in text:
+        pytest.importorskip("gevent")
+
     (tmp_path / "app.py").write_text(text)
 
     ran = subprocess.run(
