@@ -105,6 +105,9 @@ def left_in(directory: Path, *written: str) -> set[str]:
 @pytest.mark.slow
 @pytest.mark.parametrize("page", usually(pages_with("."), *scripts()), ids=lambda page: page.stem)
 def test_code_of_a_page_runs(page: Path, tmp_path: Path) -> None:
+    if "import ZODB" in code_of(page):
+        pytest.importorskip("ZODB")
+
     files = write_code(page, tmp_path, "page.py")
     write_wallet(tmp_path)
 

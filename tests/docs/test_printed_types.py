@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -37,6 +38,9 @@ def files_of(page: Path) -> dict[str, str]:
 
 def is_tolerated(found: dict) -> bool:
     """A fragment may use names and modules that the reader's own program has."""
+    if found["message"] == 'Import "ZODB" could not be resolved':
+        return not find_spec("ZODB")  # it does not install on every Python
+
     is_fragment = Path(found["file"]).name.startswith("fragment_")
     is_own_import = re.match(r'Import "(app|main|shop)" could not', found["message"])
     return is_fragment and bool(found.get("rule") == "reportUndefinedVariable" or is_own_import)
