@@ -149,6 +149,7 @@ def follow_the_hint_to_the_legacy_distribution(user):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not find_spec("psycopg_binary"), reason="needs psycopg-binary")
 def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
