@@ -6,6 +6,8 @@ import asyncio
 import json
 import os
 import subprocess
+import sys
+import threading
 from contextlib import contextmanager
 from uuid import uuid4
 
@@ -145,7 +147,27 @@ def test_release_0_4_0_applies_reservations_alike(tmp_path):
 
 
 @pytest.fixture
-def beside(postgres_dsn, tmp_path, monkeypatch):  # noqa: F811 - a fixture
+def ranks_stall():
+    """Let `rank` stall all threads even without a GIL, as it does once a garbage collection is due.
+
+    Free-threaded Python stops every thread for a collection, and they all wait for the one that is
+    in a native call. It does the same to list the threads' frames, which costs far less.
+    """
+    ended = threading.Event()
+
+    def keep_stopping_threads():
+        while not ended.wait(0.02):
+            sys._current_frames()
+
+    thread = threading.Thread(target=keep_stopping_threads)
+    thread.start()
+    yield
+    ended.set()
+    thread.join()
+
+
+@pytest.fixture
+def beside(postgres_dsn, ranks_stall, tmp_path, monkeypatch):  # noqa: F811 - a fixture
     """Connect while a host of some release writes; none of its writes may fail or be lost."""
 
     @contextmanager
