@@ -19,6 +19,8 @@ def blocks(language: str) -> list[str]:
 
 @pytest.mark.slow
 def test_the_engine_is_selected_by_name_and_takes_its_options(tmp_path: Path) -> None:
+    pytest.importorskip("ZODB")
+
     paths = filter(None, [str(tmp_path / "site"), os.environ.get("PYTHONPATH")])
     shell = Shell(tmp_path, Path(sys.executable).parent, PYTHONPATH=os.pathsep.join(paths))
     options = '[state_machine.options]\nfile_name = "other.fs"\n'
