@@ -143,6 +143,8 @@ def swap_states():
 
 @pytest.mark.slow
 async def test_the_old_way_to_change_a_backend_works():
+    pytest.importorskip("dengine_sm_lmdb")
+
     copy = "copy --from file:dengine-data/state_machine --to sqlite:dengine-data/new --json"
     async with NodeBuilder().build() as node:
         await node.propose(encode_command(Put(b"a", b"1")))

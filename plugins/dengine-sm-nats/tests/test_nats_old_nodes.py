@@ -63,6 +63,8 @@ def cluster(server, tmp_path):
 
 @pytest.mark.slow
 async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
+    pytest.importorskip("dengine_sm_lmdb")
+
     backends, expected = ("file", "sqlite", "lmdb"), {}
 
     async def write_everywhere(step):

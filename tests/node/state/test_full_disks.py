@@ -9,7 +9,9 @@ from support.nodes import ENGINES
 
 @pytest.mark.slow
 def test_a_node_goes_on_once_the_disk_has_room(tmp_path):
-    expect_to_go_on(tmp_path, ["lmdb", "sqlite", "search"])
+    installed = [one for one in ("lmdb", "sqlite") if one in ENGINES]
+
+    expect_to_go_on(tmp_path, [*installed, "search"])
 
 
 @pytest.mark.slow
