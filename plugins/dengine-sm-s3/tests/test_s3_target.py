@@ -225,6 +225,8 @@ os.kill(os.getpid(), 9)
 
 @pytest.mark.slow
 def test_a_fork_under_gevent_works_and_helpers_end_with_their_parent(s3):
+    pytest.importorskip("gevent")
+
     done = subprocess.run([sys.executable, "-c", PRELOADED, s3.url()], capture_output=True)
 
     assert done.returncode == -signal.SIGKILL, done.stderr.decode()
