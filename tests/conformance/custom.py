@@ -711,6 +711,11 @@ class LeavesACursorOpen(AuditedBank):
     clause, finding = "READ-1", "beside an idle reader"
 
     def get(self, key):
+        # Left to the garbage collector, the earlier connections can use up all descriptors.
+        if earlier := getattr(self.readers, "cursor", None):
+            earlier.close()
+            earlier.connection.close()
+
         db = ClosedWhenCollected(self.directory / "audit", check_same_thread=False)
         self.readers.cursor = db.execute("SELECT * FROM audit")
         return super().get(key)
