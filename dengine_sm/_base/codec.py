@@ -94,7 +94,7 @@ def decode(data: bytes) -> Any:
     """
     value = decode_any(data)
     try:
-        if cbor2.dumps(value) == data:
+        if encode_large(value, len(data)) == data:
             return value
     except (cbor2.CBORError, ValueError, TypeError, RecursionError) as exc:
         raise ValueError(f"not CBOR that we write: {exc}") from exc

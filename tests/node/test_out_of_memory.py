@@ -256,3 +256,29 @@ def test_a_process_ends_although_its_state_holds_all_memory(tmp_path):
     assert codec_lines == ["refused", "refused"], done.stderr
     assert "memory ran out" in last
     assert "the entry at position 2" in last
+
+
+ROOM_ONLY_TO_DECODE = """
+import resource
+from pathlib import Path
+from dengine_sm._base.codec import decode, encode
+
+data = encode([bytes(1000)] * 8000)
+used_kib = Path("/proc/self/status").read_text().split("VmData:")[1].split()[0]
+limit = (int(used_kib) + 12 * 1024) << 10
+resource.setrlimit(resource.RLIMIT_DATA, (limit, limit))
+try:
+    decode(data)
+except MemoryError:
+    print("refused")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces RLIMIT_DATA on mappings")
+def test_the_check_of_decoded_bytes_does_not_abort_a_process_without_memory():
+    words = [sys.executable, "-c", ROOM_ONLY_TO_DECODE]
+
+    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+
+    assert (done.returncode, done.stdout) == (0, "refused\n"), done.stderr
