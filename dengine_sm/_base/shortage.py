@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from dengine_sm._base.platform import has_free_descriptors
+from dengine_sm._base.platform import IS_FREE_THREADED, has_free_descriptors
 from dengine_sm.errors import DEngineError, StorageError
 
 _NUMBERS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -33,8 +33,11 @@ more than 0, because a library that fails closes the files that it has opened so
 """
 _WITHOUT_MEMORY = (MemoryError, SystemError)
 """Python raises `SystemError` if it had no memory left to pass a `MemoryError` on to a caller."""
-_RESERVE_BYTES = 20 << 20
-"""This is enough for the stacks of two threads, and for the objects that a stop creates."""
+_RESERVE_BYTES = (52 if IS_FREE_THREADED else 20) << 20
+"""This is enough for the stacks of two threads, and for the objects that a stop creates.
+
+Free-threaded Python takes memory from the system in segments of 32 MiB, so it needs one more.
+"""
 
 _reserve: list[mmap.mmap] = []
 
@@ -86,13 +89,21 @@ def keep_reserve() -> None:
             _reserve.append(mmap.mmap(-1, _RESERVE_BYTES, mmap.MAP_PRIVATE))
 
 
+def _unmap_reserve() -> None:
+    """Close the mapping; dropping it in another thread is not enough on free-threaded Python."""
+    try:  # noqa: SIM105 - `suppress` would need memory
+        _reserve.pop().close()
+    except IndexError:
+        pass
+
+
 def free_reserve(error: BaseException) -> None:
     """Free the memory that `keep_reserve` has set aside, if `error` may mean that memory ran out.
 
     An exception handler calls this before it allocates anything.
     """
     if isinstance(error, _WITHOUT_MEMORY):
-        _reserve.clear()
+        _unmap_reserve()
 
 
 def release_memory(error: BaseException) -> None:
@@ -106,7 +117,7 @@ def release_memory(error: BaseException) -> None:
     if not lack_of_memory(error):
         return
 
-    _reserve.clear()
+    _unmap_reserve()
     errors = [error]
     for current in errors:
         current.__traceback__ = None

@@ -246,6 +246,7 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
+@pytest.mark.every_python
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces RLIMIT_DATA on mappings")
 def test_a_process_ends_although_its_state_holds_all_memory(tmp_path):
     words = [sys.executable, "-c", PROGRAM, tmp_path]
