@@ -213,6 +213,7 @@ def test_the_command_names_them_in_the_summary_the_page_and_the_json(project):
 
 
 @pytest.mark.slow
+@pytest.mark.every_python
 def test_a_suite_names_them_for_an_engine_too_and_joins_its_workers(project):
     output = run("pytest -n 2 -k 'apply_1 or start_3'", project).stdout
 

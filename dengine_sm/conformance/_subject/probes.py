@@ -20,6 +20,7 @@ import ctypes
 import dis
 import gc
 import importlib
+import inspect
 import marshal
 import mmap
 import os
@@ -369,12 +370,17 @@ def _key(code: CodeType) -> _Key:
 
 
 def _functions_in(code: CodeType) -> dict[_Key, CodeType]:
-    """Return the code of each named function, at any depth."""
+    """Return the code of each named function, at any depth.
+
+    Class bodies are left out. Each runs once as a function, which free-threaded Python keeps until
+    the next garbage collection.
+    """
     functions: dict[_Key, CodeType] = {}
     for inner in code.co_consts:
         if isinstance(inner, CodeType):
             functions |= _functions_in(inner)
-            if not inner.co_name.startswith(("<", "__annotate__")):
+            is_class_body = not inner.co_flags & inspect.CO_OPTIMIZED
+            if not (is_class_body or inner.co_name.startswith(("<", "__annotate__"))):
                 functions[_key(inner)] = inner
     return functions
 
