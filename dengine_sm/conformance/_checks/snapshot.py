@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from dengine_sm._base.platform import IS_FREE_THREADED
 from dengine_sm._base.processes import anonymous_memory
 from dengine_sm._base.source_lines import defined_at
 from dengine_sm._capabilities import is_reproducible
@@ -238,6 +239,11 @@ class SnapshotChecks:
             # paging with small rows.
             page = next(process)
             most += 2 * page
+
+            # Free-threaded Python reuses freed memory late, by an amount that varies between runs.
+            if IS_FREE_THREADED:
+                most += 32 << 20
+
             for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
                 used = _growth(process)
                 if used > most:
