@@ -54,7 +54,7 @@ class MachineOnEngine(BaseStateMachine):
         self.storage_engine = engine = storage.engine
         """The engine without this package's wrappers; see `SupportsEngine`."""
         self._storage = storage
-        self._files: StateFiles | None = None
+        self.__files: StateFiles | None = None
         """Keeps this process from closing any descriptor of the engine's files while the engine is
         open.
 
@@ -92,7 +92,7 @@ class MachineOnEngine(BaseStateMachine):
             except BaseException:
                 self._storage.close_store()
                 raise
-        self._files = files
+        self.__files = files
         self._storage.is_open = True
 
     def _open(self) -> StateFiles | None:
@@ -130,7 +130,7 @@ class MachineOnEngine(BaseStateMachine):
                     self._storage.close_store()
             finally:
                 # Free-threaded Python may free the object late if another thread has created it.
-                files, self._files = self._files, None
+                files, self.__files = self.__files, None
                 if files is not None:
                     files.close()
 

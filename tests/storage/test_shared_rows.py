@@ -16,7 +16,7 @@ from support.nodes import BACKENDS
 from dengine_sm.application._hosted.connect.shared_rows import open_shared_rows
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, StorageError
-from dengine_sm.kv import MemoryEngine
+from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 from dengine_sm.plugins import Backend, find
 from dengine_sm.storage import _catalog, _journal, _pages
 from dengine_sm.storage._rows import blocks_of
@@ -81,10 +81,24 @@ async def test_a_stop_closes_the_files_without_waiting_for_python_to_free_them(t
     """Free-threaded Python frees an object only when the thread that has created it runs again."""
     async with node_of(Inventory, tmp_path, backend=backend) as node:
         await node.execute(Inventory.add, "chair")
-        not_freed = application_of(node)._files
+        not_freed = application_of(node)._MachineOnEngine__files
 
     assert not_freed is not None
     assert open_files(tmp_path) == []
+
+
+def test_a_stop_leaves_the_files_of_a_subclass_alone(tmp_path):
+    class WithFiles(KeyValueStateMachine):
+        def start(self):
+            super().start()
+            self._files = ["index"]
+
+    machine = WithFiles(tmp_path, MemoryEngine(tmp_path))
+    machine.start()
+
+    machine.stop()
+
+    assert machine._files == ["index"]
 
 
 async def test_a_defragmentation_ends_a_state(tmp_path, backend):
