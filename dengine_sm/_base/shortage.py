@@ -91,9 +91,12 @@ def keep_reserve() -> None:
 
 def _unmap_reserve() -> None:
     """Close the mapping; dropping it in another thread is not enough on free-threaded Python."""
+    if not _reserve:  # raising an `IndexError` would need memory
+        return
+
     try:  # noqa: SIM105 - `suppress` would need memory
         _reserve.pop().close()
-    except IndexError:
+    except IndexError:  # another thread was faster
         pass
 
 

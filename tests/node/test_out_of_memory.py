@@ -283,3 +283,30 @@ def test_the_check_of_decoded_bytes_does_not_abort_a_process_without_memory():
     done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
 
     assert (done.returncode, done.stdout) == (0, "refused\n"), done.stderr
+
+
+WITHOUT_ANY_MEMORY = """
+import _testcapi
+from dengine_sm._base.shortage import free_reserve, keep_reserve
+
+def free_again(error):
+    _testcapi.set_nomemory(0, 3)
+    try:
+        free_reserve(error)
+    finally:
+        _testcapi.remove_mem_hooks()
+
+keep_reserve()
+free_reserve(MemoryError())
+free_again(MemoryError())
+"""
+
+
+@pytest.mark.slow
+def test_freeing_the_reserve_again_needs_no_memory():
+    pytest.importorskip("_testcapi")
+    words = [sys.executable, "-c", WITHOUT_ANY_MEMORY]
+
+    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
+
+    assert done.returncode == 0, done.stderr
