@@ -86,13 +86,28 @@ def _first_cause(error: BaseException) -> BaseException:
     return error if error.__cause__ is None else _first_cause(error.__cause__)
 
 
+def _refuse_reference(*_: object) -> NoReturn:
+    raise ValueError("a reference to an earlier item")
+
+
+_WITHOUT_REFERENCES = {25: _refuse_reference, 29: _refuse_reference}
+"""Refuses the tags that refer to an earlier string or value, which `encode` never writes.
+
+With them, a few hundred bytes can describe a value that takes forever to encode again.
+"""
+
+
 def decode(data: bytes) -> Any:
     """Decode exactly one item that `encode` wrote.
 
     Raises:
         ValueError: the bytes are anything else.
     """
-    value = decode_any(data)
+    try:
+        value = cbor2.loads(data, semantic_decoders=_WITHOUT_REFERENCES)
+    except _MALFORMED as exc:
+        _refuse(data, exc)
+
     try:
         if encode_large(value, len(data)) == data:
             return value

@@ -192,7 +192,7 @@ async def test_a_node_stops_even_without_memory_for_its_report(tmp_path, monkeyp
 
 @pytest.mark.parametrize(("needed", "expected"), [(1 << 60, MemoryError), (1, ValueError)])
 def test_bytes_are_malformed_only_if_the_process_has_memory(needed, expected, monkeypatch):
-    def loads(data):
+    def loads(data, **options):
         raise caused_by_memory(cbor2.CBORDecodeError("error decoding array"))
 
     monkeypatch.setattr(cbor2, "loads", loads)
