@@ -199,7 +199,8 @@ class SnapshotChecks:
         The snapshot has 24 MiB or more. If no item holds a text of 400 characters, the check
         passes, and lists this part as not tested. An engine's scan of 30,000 rows must not load all
         of them; pages of 10,000 rows pass. The check does not apply if, after a start, over half of
-        the state is in Python objects, as in a large cache.
+        the state is in Python objects, as in a large cache. On free-threaded Python, the process
+        may use 32 MiB more.
         """
         if not trial.subject.is_durable:
             not_bound("the state is in memory anyway; a machine on disk declares what it survives")
