@@ -20,6 +20,10 @@ _DECODED_PER_BYTE = 100
 """The most memory that a byte needs once it is decoded: an empty dict, and its place in a list."""
 _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError)
 
+# These are the tags of CBOR that refer to an earlier item.
+_SHARED_STRING = 25
+_SHARED_VALUE = 29
+
 encode = cbor2.dumps
 """Encode a value as CBOR. For arrays, integers, bytes, text and None, that is deterministic."""
 
@@ -68,6 +72,18 @@ def decode_any(data: bytes) -> Any:
         _refuse(data, exc)
 
 
+def decode_outline(data: bytes) -> Any:
+    """Do what `decode_any` does, but give None for each reference to an earlier value.
+
+    Use this for bytes whose sender may have no rights. Hashing a map's key of nested references can
+    take forever.
+    """
+    try:
+        return cbor2.loads(data, semantic_decoders={_SHARED_VALUE: lambda *_: None})
+    except _MALFORMED as exc:
+        _refuse(data, exc)
+
+
 def _refuse(data: bytes, error: Exception) -> NoReturn:
     """Raise the right error for bytes that cbor2 has failed to decode.
 
@@ -90,10 +106,10 @@ def _refuse_reference(*_: object) -> NoReturn:
     raise ValueError("a reference to an earlier item")
 
 
-_WITHOUT_REFERENCES = {25: _refuse_reference, 29: _refuse_reference}
+_WITHOUT_REFERENCES = {_SHARED_STRING: _refuse_reference, _SHARED_VALUE: _refuse_reference}
 """Refuses the tags that refer to an earlier string or value, which `encode` never writes.
 
-With them, a few hundred bytes can describe a value that takes forever to encode again.
+With them, a few hundred bytes can describe a value that takes forever to hash or to encode.
 """
 
 

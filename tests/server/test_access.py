@@ -18,6 +18,7 @@ from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import attrs
+import cbor2
 import pytest
 import trustme
 from google.protobuf.message_factory import GetMessageClass
@@ -284,6 +285,22 @@ async def test_roles_hold_for_each_command_of_a_request(address: str) -> None:
             expected = f"PERMISSION_DENIED: user 'shop' has no role for {missing}"
             assert str(refusal.value).endswith(expected), sent
             assert refusal.value.outcome_known, sent
+
+
+def with_endless_key(start):
+    """Return a command that ends in a map, whose key has 2**60 items by shared values."""
+    references = [b"\xd8\x1d" + cbor2.dumps(number) for number in range(60, 0, -1)]
+    key = b"\xd8\x1c\x82" * 60 + b"\xd8\x1c\x80" + b"".join(references)
+    return start + b"\xa1" + key + b"\x00"
+
+
+@pytest.mark.parametrize(
+    ("start", "missing"), [(b"\x83\x01\x43key", "root"), (b"\x83\x01\x65takes\x81", "call:takes")]
+)
+async def test_rights_are_checked_without_expanding_a_command(address, start, missing):
+    async with Client(address, token="shop") as client:
+        with pytest.raises(ClientError, match=f"has no role for {missing}"):
+            await client.apply([with_endless_key(start)])
 
 
 class Stock(Machine):
