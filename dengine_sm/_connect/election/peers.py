@@ -47,10 +47,16 @@ class Peers:
         self.connected.add(writer)
         return reader, writer
 
-    def disconnect(self, writer: asyncio.StreamWriter) -> None:
-        """Close a connection whose reader has finished."""
+    async def disconnect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Close a connection whose reader has finished; this never suspends."""
         self.connected.discard(writer)
         writer.close()
+
+        # The writer of a broken connection has the error too. Unless it is retrieved there,
+        # free-threaded Python may log it.
+        if reader.exception() is not None:
+            with suppress(OSError):
+                await writer.wait_closed()
 
     def hang_up(self) -> None:
         """End all connections."""
@@ -87,7 +93,7 @@ class Peers:
                     send(peer, successor)
                 on_challenge()
         finally:
-            self.disconnect(writer)
+            await self.disconnect(reader, writer)
 
 
 def send(writer: asyncio.StreamWriter, code: CodeFingerprint) -> None:
