@@ -84,6 +84,7 @@ THREAD_TESTS := tests/test_free_threading.py tests/storage/test_memory.py tests/
   $(patsubst %,tests/connect/test_%.py,connect dropped_connections) \
   $(patsubst %,tests/connect/custom/test_custom_%.py,calls local_queries) \
   $(patsubst %,tests/connect/serving/test_%.py,decimal_context unawaited_calls) \
+  tests/docs/test_search_example.py \
   tests/connect/calls/test_execute_many.py tests/connect/local_queries/test_local_queries.py \
   $(wildcard plugins/dengine-sm-sqlite/tests/test_sqlite*.py)
 test-threads: $(INSTALLED)

@@ -18,6 +18,7 @@ import json
 import os
 import re
 import sqlite3
+import sys
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -55,6 +56,8 @@ SNAPSHOT_FILE = "documents.jsonl"
 COPIES = ("original", "mirror")
 DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR", "SQLITE_CANTOPEN", "SQLITE_BUSY")
 FULL_DISK_ERRORS = ("SQLITE_FULL", "SQLITE_IOERR_SHMSIZE")
+# On free-threaded Python, a statement that an idle thread has cached keeps a closed database open.
+CACHED_STATEMENTS = 0 if "t" in sys.abiflags else 128
 
 # In SQL, {0} stands for the name of a copy.
 CREATE_INDEX = "CREATE VIRTUAL TABLE IF NOT EXISTS {0} USING fts5(text)"
@@ -66,7 +69,9 @@ SEARCH = "SELECT rowid FROM {0} WHERE {0} MATCH ? ORDER BY rank, rowid LIMIT 100
 
 def connect(path: Path) -> sqlite3.Connection:
     """Open a connection. With a write-ahead log, readers and the writer do not block each other."""
-    db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+    db = sqlite3.connect(
+        path, isolation_level=None, check_same_thread=False, cached_statements=CACHED_STATEMENTS
+    )
     try:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA journal_size_limit = 4194304")

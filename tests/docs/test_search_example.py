@@ -12,6 +12,7 @@ import shutil
 import sqlite3
 import sys
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
@@ -70,6 +71,16 @@ def history(count, seed=0):
         else f"delete {rng.randrange(40)}".encode()
         for _ in range(count)
     ]
+
+
+def test_a_stop_closes_the_files_although_the_thread_of_the_start_is_idle(tmp_path):
+    index = SearchIndex(tmp_path)
+
+    with ThreadPoolExecutor(1) as starter:
+        starter.submit(index.start).result()
+        index.stop()
+
+        assert [path.name for path in tmp_path.iterdir()] == ["search.db"]
 
 
 def searches(index):
