@@ -23,6 +23,7 @@ _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionEr
 # These are the tags of CBOR that refer to an earlier item.
 _SHARED_STRING = 25
 _SHARED_VALUE = 29
+_BLANK_REFERENCES = {_SHARED_STRING: lambda *_: None, _SHARED_VALUE: lambda *_: None}
 
 encode = cbor2.dumps
 """Encode a value as CBOR. For arrays, integers, bytes, text and None, that is deterministic."""
@@ -73,13 +74,13 @@ def decode_any(data: bytes) -> Any:
 
 
 def decode_outline(data: bytes) -> Any:
-    """Do what `decode_any` does, but give None for each reference to an earlier value.
+    """Do what `decode_any` does, but give None for each reference to an earlier item.
 
-    Use this for bytes whose sender may have no rights. Hashing a map's key of nested references can
-    take forever.
+    Use this for bytes whose sender may have no rights. Following references can take any amount of
+    time and memory.
     """
     try:
-        return cbor2.loads(data, semantic_decoders={_SHARED_VALUE: lambda *_: None})
+        return cbor2.loads(data, semantic_decoders=_BLANK_REFERENCES)
     except _MALFORMED as exc:
         _refuse(data, exc)
 

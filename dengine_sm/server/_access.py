@@ -124,7 +124,7 @@ def _of_operation(data: bytes) -> Right:
         match decode_outline(data):
             case [int(), str(name), list(), *_]:
                 return right_to_call(name)
-            case ["close", list()]:
+            case ["close", list(sessions)] if all(type(session) is int for session in sessions):
                 return _SESSION
     except ValueError:
         pass

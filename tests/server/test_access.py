@@ -10,6 +10,7 @@ import ssl
 import subprocess
 import sys
 import threading
+import tracemalloc
 from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -295,12 +296,34 @@ def with_endless_key(start):
 
 
 @pytest.mark.parametrize(
-    ("start", "missing"), [(b"\x83\x01\x43key", "root"), (b"\x83\x01\x65takes\x81", "call:takes")]
+    ("start", "missing"),
+    [
+        (b"\x83\x01\x43key", "root"),
+        (b"\x83\x01\x65takes\x81", "call:takes"),
+        (b"\x82\x65close\x81", "root"),
+    ],
 )
 async def test_rights_are_checked_without_expanding_a_command(address, start, missing):
     async with Client(address, token="shop") as client:
         with pytest.raises(ClientError, match=f"has no role for {missing}"):
             await client.apply([with_endless_key(start)])
+
+
+async def test_rights_are_checked_without_copying_a_shared_string(address):
+    shared = cbor2.dumps(b"\xff" * 32_000)
+    big_numbers = b"\xc2\xd8\x19\x00" * 2000
+    sent = b"\xd9\x01\x00\x99" + (2001).to_bytes(2) + shared + big_numbers
+
+    async with Client(address, token="shop") as client:
+        tracemalloc.start()
+        try:
+            with pytest.raises(ClientError, match="has no role for root"):
+                await client.apply([sent])
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+
+    assert peak_bytes < 16 << 20
 
 
 class Stock(Machine):
