@@ -470,9 +470,11 @@ async def test_commands_are_executed_once_though_connections_break(tmp_path: Pat
             proxy.cut()
         await asyncio.gather(*adding)
 
-        assert await client.query(Counter.value) == 120
+        # The last cut may have come after the last command. A command is then repeated on a new
+        # connection, whereas a query would fail, so the command comes first.
         with pytest.raises(Rejected, match="only forward"):
             await client.execute(Counter.add, -1)
+        assert await client.query(Counter.value) == 120
 
 
 async def test_errors_of_queries_arrive_as_those_of_commands(tmp_path: Path) -> None:
