@@ -23,7 +23,10 @@ _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionEr
 # These are the tags of CBOR that refer to an earlier item.
 _SHARED_STRING = 25
 _SHARED_VALUE = 29
-_BLANK_REFERENCES = {_SHARED_STRING: lambda *_: None, _SHARED_VALUE: lambda *_: None}
+
+_BIG_INTEGERS = 2, 3
+"""The tags of integers beyond 64 bits, whose bytes may be a shared string."""
+_LEFT_OUT = dict.fromkeys((_SHARED_STRING, _SHARED_VALUE, *_BIG_INTEGERS), lambda *_: None)
 
 encode = cbor2.dumps
 """Encode a value as CBOR. For arrays, integers, bytes, text and None, that is deterministic."""
@@ -74,13 +77,13 @@ def decode_any(data: bytes) -> Any:
 
 
 def decode_outline(data: bytes) -> Any:
-    """Do what `decode_any` does, but give None for each reference to an earlier item.
+    """Do what `decode_any` does, but give None for each reference, and each big integer.
 
     Use this for bytes whose sender may have no rights. Following references can take any amount of
     time and memory.
     """
     try:
-        return cbor2.loads(data, semantic_decoders=_BLANK_REFERENCES)
+        return cbor2.loads(data, semantic_decoders=_LEFT_OUT)
     except _MALFORMED as exc:
         _refuse(data, exc)
 

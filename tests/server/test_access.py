@@ -266,6 +266,8 @@ COMMANDS = [
     (encode_command(Transaction((), (Transaction((), (Put(b"a", b""),)),))), "write:a"),
     (b"of another machine", "root"),
     (bytes.fromhex("830164" + b"take".hex() + "80"), None),  # [1, "take", []]
+    (cbor2.dumps([1, "take", [2**70, 2**70]], string_referencing=True), None),
+    (cbor2.dumps([1, "take", [["twice"]] * 2], string_referencing=True, value_sharing=True), None),
     (bytes.fromhex("850165" + b"takes".hex() + "800101"), "call:takes"),
     (bytes.fromhex("83646e6f6465616101"), "root"),  # ["node", "a", 1]: of the node itself
 ]
