@@ -16,8 +16,6 @@ from dengine_sm.application.failures import Rejected
 class UniqueViolation(Rejected):
     """A unique index has another row with the same value; nothing was changed."""
 
-    __module__ = "dengine_sm.application._containers.table"  # stored answers and pickles name it
-
     index: str
     """The fields of the index, with commas between them."""
 
