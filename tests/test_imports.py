@@ -1,4 +1,4 @@
-"""What `import dengine_sm` loads, the old paths of modules, and what the tests import."""
+"""What `import dengine_sm` loads, and what the tests import."""
 
 import ast
 import importlib
@@ -9,9 +9,6 @@ from pathlib import Path
 
 import pytest
 from support.import_contracts import private_uses
-
-from dengine_sm import Entry
-from dengine_sm._compat.modules import MOVED
 
 
 def python(code):
@@ -124,28 +121,6 @@ def test_a_start_loads_only_what_it_uses(tmp_path, machine, command, more):
     code = START.format(machine=machine, directory=str(tmp_path), command=command, more=more)
 
     assert python(code) == "[]"
-
-
-def test_an_old_path_gives_the_moved_module_itself():
-    for old, new in MOVED.items():
-        module = importlib.import_module(old)
-
-        assert module is importlib.import_module(new)
-        assert module.__spec__.name == new
-
-
-@pytest.mark.slow
-def test_a_moved_module_is_still_an_attribute_of_its_package():
-    assert (
-        python("import dengine_sm; print(dengine_sm.session.Session is dengine_sm.Session)")
-        == "True"
-    )
-
-
-@pytest.mark.parametrize("arguments", [(1, 1), (1, 1, 5), (1, 1, 5, 6)])
-def test_an_entry_without_its_data_is_refused(arguments):
-    with pytest.raises(TypeError, match="expected Entry"):
-        Entry(*arguments)
 
 
 def test_the_lint_finds_private_members_of_other_packages(tmp_path):

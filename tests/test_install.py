@@ -130,22 +130,10 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
     install = user.run("dengine-sm new shop").splitlines()[0]
     assert install.startswith(hint)
     user.run(f"{install}; dengine-sm check shop")
-    follow_the_hint_to_the_legacy_distribution(user)
 
     shutil.rmtree(tmp_path / "a clone")
     hint = user.hint("dengine-sm check lmdb")
     assert hint == "pip install /path/to/clone /path/to/clone/plugins/dengine-sm-lmdb"
-
-
-def follow_the_hint_to_the_legacy_distribution(user):
-    program = "python -c 'from dengine_sm.files import FramedLog; print(FramedLog.__name__)'"
-
-    error = user.run(program, code=1).splitlines()[-1]
-    assert error.startswith("ImportError: dengine_sm.files.FramedLog has moved")
-    user.run(re.search("pip install .*", error)[0])
-
-    assert user.run(program).endswith("\nFramedLog")
-    assert (user.packages / "dengine_sm_legacy/py.typed").is_file()
 
 
 @pytest.mark.slow
@@ -283,7 +271,7 @@ def test_the_package_knows_its_version():
 
 
 def test_plugins_have_the_version_of_the_core():
-    names = sorted([*bundled_plugins(), "legacy"])
+    names = sorted(bundled_plugins())
     assert [one["name"] for one in PLUGINS] == [f"dengine-sm-{one}" for one in names]
     for plugin in PLUGINS:
         assert plugin["version"] == CORE["version"]

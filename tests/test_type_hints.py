@@ -3,35 +3,15 @@
 An annotation that names a module which must not be imported at the start needs a `LazyModule`.
 """
 
-import importlib
 import inspect
-import re
 import sys
-from pathlib import Path
-from pkgutil import resolve_name
 from typing import get_overloads, get_type_hints
 
 import pytest
-from releases.installed import checkable
+from support.public_api import public_objects
 
 import dengine_sm
 from dengine_sm import kv
-
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
-EXPORTS = Path(__file__).with_name("releases") / "modules/7285cde/exports.txt"
-REFERENCE = Path(__file__).parents[1] / "docs/api"
-
-
-def public_names():
-    """Return the released names, those that their modules have gained, and those of the manual."""
-    names = {*checkable(EXPORTS.read_text().split())}
-    for module in {name.partition(":")[0] for name in names}:
-        exported = getattr(importlib.import_module(module), "__all__", ())
-        names |= {f"{module}:{name}" for name in exported}
-    for page in REFERENCE.glob("*.md"):
-        names |= {*checkable(re.findall(r"(?m)^::: (\S+)", page.read_text()))}
-    return names
 
 
 def annotated_in(thing):
@@ -59,7 +39,7 @@ def problem_of(thing):
 
 @pytest.mark.slow
 def test_the_hints_of_every_public_function_method_and_class_resolve():
-    things = {one for name in public_names() for one in annotated_in(resolve_name(name))}
+    things = {member for public in public_objects() for member in annotated_in(public)}
 
     assert {dengine_sm.connect, dengine_sm.Node.range, dengine_sm.Node.machine_class.fget} < things
     assert sorted(filter(None, map(problem_of, things))) == []

@@ -75,10 +75,11 @@ Plugins and imports
     source_lines.py      finds the file and line of a plugin's own code
     import_output.py     keeps what a plugin prints at its import out of a command's output
     lazy.py              imports modules when they are first used
+    import_hook.py       reports each import to `module_digests.py`
     module_digests.py    a digest of the file from which each module of an application was loaded
 
 Releases
     version.py           the package's version
-    deprecation.py       keeps old names, members and parameters working, with a warning
-    retired_settings.py  accepts the settings of earlier releases, with a warning
+    old_formats.py       finds the reader of a format that a 0.1 preview has stored
+    retired_settings.py  lets a plugin's options accept their earlier names, with a warning
 """

@@ -158,7 +158,7 @@ def install_command(*, plugin: str = "", extra: str = "") -> str:
     """Return a pip command that installs a plugin or an extra from the source of dengine-sm.
 
     Args:
-        plugin: one of `bundled_plugins()`, or `legacy`.
+        plugin: one of `bundled_plugins()`.
         extra: an extra of that plugin, or else of dengine-sm.
     """
     extras = f"[{extra}]" if extra else ""

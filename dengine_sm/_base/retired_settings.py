@@ -1,4 +1,4 @@
-"""Lets a configuration section, or a plugin's options, accept the settings of earlier releases."""
+"""Lets a plugin's options accept settings that the plugin has renamed or dropped."""
 
 from __future__ import annotations
 

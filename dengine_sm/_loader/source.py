@@ -15,7 +15,6 @@ from dengine_sm._identity import create_identity, identity_of, states_under
 from dengine_sm._loader.options import SetOptions
 from dengine_sm._loader.origins import PluginStatus
 from dengine_sm._loader.outage import Mask
-from dengine_sm._loader.structure import check_can_install
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
 from dengine_sm.contract import SnapshotMetadata, StateMachine, Survives, destroy_method
@@ -168,7 +167,6 @@ def as_machine_sees(metadata: SnapshotMetadata) -> SnapshotMetadata:
 
 async def install_into(machine: StateMachine, metadata: SnapshotMetadata, directory: Path) -> None:
     """Fill an empty machine from a stored snapshot."""
-    check_can_install(machine)
     await machine.apply_snapshot_from_file(as_machine_sees(metadata), directory)
 
 

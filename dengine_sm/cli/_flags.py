@@ -8,7 +8,6 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from dengine_sm._base.deprecation import removal
 from dengine_sm._base.retired_settings import warn_operator
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -37,7 +36,9 @@ def without(removed: Mapping[str, str]) -> type[click.Command]:
                 return super().parse_args(ctx, args)
             except click.NoSuchOption as exc:
                 if advice := removed.get(exc.option_name):
-                    raise click.UsageError(removal(exc.option_name, advice), ctx) from None
+                    raise click.UsageError(
+                        f"{exc.option_name} was removed; {advice}", ctx
+                    ) from None
                 raise
 
     return Command

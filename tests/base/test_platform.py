@@ -34,7 +34,6 @@ def mac(tmp_path):
 def test_only_the_platform_modules_make_platform_calls():
     calls = re.compile(r"os\.f(data)?sync\b|[\"']/proc\b|prctl|import fcntl|CLOCK_BOOTTIME")
     sources = [*ROOT.glob("dengine_sm/**/*.py"), *ROOT.glob("plugins/*/src/**/*.py")]
-    sources = [path for path in sources if "dengine_sm_legacy" not in path.parts]  # Linux only
 
     found = [path for path in sources if calls.search(path.read_text())]
 
@@ -76,7 +75,7 @@ def test_a_node_on_macos_syncs_fully_and_survives_a_kill(mac, backend, tmp_path)
 def test_macos_tells_the_boot_and_open_files_and_allows_more_of_them(mac, tmp_path):
     (tmp_path / "ask.py").write_text(
         "import pathlib, resource\n"
-        "from dengine_sm import platform\n"
+        "from dengine_sm._base import platform\n"
         "from dengine_sm.conformance._harness.fork_server import open_files\n"
         "platform.raise_descriptor_limit()\n"
         "print(platform.boot_id(), resource.getrlimit(resource.RLIMIT_NOFILE)[0])\n"

@@ -12,9 +12,17 @@ from support.sums import Sum
 from support.urls import Counter
 from support.urls import url as url
 
-from dengine_sm import ConfigError, DEngineError, Machine, NodeConfig, connect, connect_async
+from dengine_sm import (
+    AsyncConnection,
+    ConfigError,
+    Connection,
+    DEngineError,
+    Machine,
+    NodeConfig,
+    connect,
+    connect_async,
+)
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect import connection
 from dengine_sm.config import (
     BackupSection,
     HistorySection,
@@ -156,8 +164,8 @@ def test_addresses_are_checked_at_once():
 
 
 def test_each_function_returns_its_kind_of_connection():
-    assert type(connect(Counter, "./data")) is connection.Connection
-    assert type(connect_async(Counter, "./data")) is connection.AsyncConnection
+    assert type(connect(Counter, "./data")) is Connection
+    assert type(connect_async(Counter, "./data")) is AsyncConnection
 
 
 def test_only_a_path_leaves_the_choice_of_the_storage_to_the_directory(data):

@@ -6,7 +6,6 @@ import asyncio
 import json
 import multiprocessing
 import os
-import pickle
 import stat
 import subprocess
 import sys
@@ -24,7 +23,6 @@ from support.ports import reserved_ports
 from support.sums import Brittle
 from support.tickets import SoldOut, Tickets
 
-import dengine_sm
 from dengine_sm import (
     ClientError,
     CommandFailed,
@@ -488,15 +486,6 @@ async def test_a_node_refuses_a_forked_child(data: Path) -> None:
         await asyncio.to_thread(child.join)
 
         assert (child.exitcode, await node.query(Tickets.total)) == (0, 0)
-
-
-@pytest.mark.parametrize(
-    "name", ["Connection", "AsyncConnection", "Keyed", "AsyncKeyed", "connect"]
-)
-def test_a_pickle_of_an_earlier_release_finds_its_class(name: str) -> None:
-    stored = f"cdengine_sm._connect.connection\n{name}\n.".encode()
-
-    assert pickle.loads(stored) is getattr(dengine_sm, name)
 
 
 def test_an_exception_group_from_apply_is_reported_with_its_remedy(

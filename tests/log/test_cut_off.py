@@ -8,17 +8,14 @@ from contextlib import aclosing
 from urllib.request import Request, urlopen
 
 import pytest
-from simulation.store import Servers, Store
 from support.cut_off_logs import cluster_of as cluster_of
 from support.polling import until_result
 from support.tickets import Tickets
 
 from dengine_sm import CommitLogError
-from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.api import client_pb2
 from dengine_sm.client import Client
 from dengine_sm.etcd.messages import pb
-from dengine_sm.log.shared import SharedLog
 from dengine_sm.node import CutOffError
 from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server._monitoring import Monitoring
@@ -202,18 +199,3 @@ async def test_a_block_in_the_process_is_interrupted(cluster_of):
         with pytest.raises(CutOffError, match="unplugged"):
             async with node.unless_cut_off():
                 await anext(node.events())
-
-
-async def test_the_names_that_the_plugins_of_earlier_releases_use_still_work(tmp_path):
-    from dengine_sm.log.board import SnapshotBoard
-    from dengine_sm.log.patience import Patience
-
-    store = Store(Servers())
-    log = SharedLog(tmp_path, store)
-    await log.open(LogClock(SystemClock()), is_new=True)
-    try:
-        assert await Patience(1).ask("read", store.read_manifest, may_be_long=True) == (b"", 0)
-        assert isinstance(log._board, SnapshotBoard)
-        assert log._known.node == log.node_name
-    finally:
-        await log.close()

@@ -16,6 +16,7 @@ from dengine_sm import (
 )
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.config import NodeSection
+from dengine_sm.errors import ContractViolationError
 
 SNAPSHOTS = "generate_snapshot_data", "apply_snapshot_from_file"
 SHOP = """
@@ -89,32 +90,12 @@ async def test_a_machine_without_get_runs_and_its_reads_raise(tmp_path, caplog, 
     assert "which does nothing, for: is_running, get" in caplog.text
 
 
-async def test_an_instance_without_snapshots_runs_on_its_log(tmp_path, caplog):
-    cls = ported(Plain, StateMachine, *SNAPSHOTS)
+async def test_an_instance_without_snapshots_is_refused(tmp_path):
+    machine = ported(Plain, StateMachine, *SNAPSHOTS)(tmp_path / "own")
 
-    for index in (1, 2):
-        async with builder_in(tmp_path).state_machine(cls(tmp_path / "own")).build() as node:
-            assert index == (await node.propose(b"a")).index
-
-    assert ", ".join(SNAPSHOTS) in caplog.text
-
-
-async def test_an_instance_without_snapshots_does_not_skip_a_stored_one(tmp_path, caplog):
-    async with builder_in(tmp_path).state_machine(Plain).build() as node:
-        await node.propose(b"a")
-        await node.take_snapshot()
-    applied = []
-
-    async def apply_chunk(self, chunk):
-        applied.extend(entry.data for entry in chunk if entry.data)
-        return await Plain.apply_chunk(self, chunk)
-
-    machine = ported(Plain, StateMachine, *SNAPSHOTS, apply_chunk=apply_chunk)(tmp_path / "own")
-    async with builder_in(tmp_path).state_machine(machine).build() as node:
-        await node.propose(b"b")
-
-    assert applied == [b"a", b"b"]
-    assert "apply_snapshot_from_file: missing" in caplog.text
+    with pytest.raises(ContractViolationError, match="apply_snapshot_from_file: missing"):
+        async with builder_in(tmp_path).state_machine(machine).build():
+            pass
 
 
 async def add(directory, kind, *, frozen, more, value, convert="COUNTRIES[self.country]"):

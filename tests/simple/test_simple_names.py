@@ -374,17 +374,6 @@ async def test_the_node_calls_a_patch_of_the_base_class(tmp_path, monkeypatch):
     assert b"a" in seen
 
 
-def test_a_mixin_keeps_its_own_keyword_strict():
-    class Parsing:
-        def __init_subclass__(cls, strict=False):
-            cls.is_pedantic = strict
-
-    class Mine(Notes, Parsing, strict=True):
-        pass
-
-    assert (Mine.is_pedantic, Mine.__traits__.is_strict) == (True, False)
-
-
 async def test_a_shallow_copy_keeps_its_entry_in_any_thread(tmp_path):
     class Undoing(Notes):
         def apply(self, command):

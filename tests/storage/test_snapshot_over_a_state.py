@@ -15,7 +15,6 @@ from support.applications import Inventory, application_of, node_of
 from support.nodes import ENGINES, JournalEngine, source_of
 
 from dengine_sm import Entry, LogId, SnapshotMetadata
-from dengine_sm._compat.factories import create_file, create_memory
 from dengine_sm._loader.source import snapshot_into
 from dengine_sm.application import Application
 from dengine_sm.errors import (
@@ -34,7 +33,6 @@ OLD = {b"both": b"old", b"old": b"old"}
 NEW = {b"both": b"new", **{b"new/%d" % number: b"new" for number in range(6)}}
 OLD_ID, NEW_ID = LogId(1, len(OLD)), LogId(1, len(NEW))
 CREATE = {name: source_of(name).create for name in ENGINES}
-CREATE |= {"external file": create_file, "external store": create_memory}
 
 
 class Killed(BaseException):
@@ -121,7 +119,7 @@ async def test_keys_are_replaced(backend, filled, snapshot, tmp_path):
     assert await checksum_in(tmp_path / "again", machine) == snapshot[0].checksum
 
     await put(machine, {b"later": b""})
-    if backend not in ("file", "external store"):
+    if backend != "file":
         machine.stop()
         machine.start()
     assert state_of(machine)[0] == NEW | {b"later": b""}
@@ -323,7 +321,7 @@ async def test_a_stop_during_the_call_lasts(backend, moment, filled, snapshot, a
     assert not machine.is_running()
 
 
-@pytest.mark.parametrize("backend", [*ENGINES, "external file"])
+@pytest.mark.parametrize("backend", ENGINES)
 async def test_a_snapshot_in_the_machines_directory_stays(backend, filled, snapshot):
     machine = await filled(CREATE[backend])
     metadata, directory = snapshot
@@ -346,7 +344,7 @@ async def test_a_snapshot_among_the_engines_files_is_refused(filled, snapshot):
     assert state_of(machine) == (OLD, OLD_ID)
 
 
-@pytest.mark.parametrize("backend", [*sorted({*ENGINES} - {"file"}), "external file"])
+@pytest.mark.parametrize("backend", sorted({*ENGINES} - {"file"}))
 async def test_a_reset_deletes_no_file_that_a_start_would_open(
     backend, filled, tmp_path, monkeypatch
 ):

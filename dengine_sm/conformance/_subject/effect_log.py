@@ -23,7 +23,7 @@ class EffectLog:
     """A stand-in for a node, which runs commands and keeps the resulting log entries in a list.
 
     A `Machine` logs the effects of its commands instead of the commands. The evaluator that
-    computes those effects needs a node (an `EvaluationHost`), and gets this object instead.
+    computes those effects needs a node (an `EvaluationContext`), and gets this object instead.
 
     Args:
         driver: the reference machine, which has started.

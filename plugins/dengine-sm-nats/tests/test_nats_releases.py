@@ -16,7 +16,6 @@ from click.testing import CliRunner
 from dengine_sm_nats._first_format import commands_of, frame
 from dengine_sm_nats._migration import Migration
 from dengine_sm_nats.cluster import cluster
-from dengine_sm_nats.options import NatsLogOptions
 from dengine_sm_nats.reader import Message
 from nats.js import JetStreamContext
 from nats.js.errors import NoStreamResponseError
@@ -346,13 +345,6 @@ async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, flag):
         await assert_whole(node, parts=2)
         term = node.status().last_applied.term
     assert told == {"event": "seeded", "stream": "seeded", "term": term, "index": 20}
-
-
-def test_old_options_are_mapped_with_a_warning():
-    with pytest.warns(DeprecationWarning):
-        options = NatsLogOptions(sync="unverified", outcome_timeout_s=9.0, node="one")
-
-    assert options == NatsLogOptions(require_sync=False, timeout_s=9.0)
 
 
 def test_cluster_check_names_its_replacement():

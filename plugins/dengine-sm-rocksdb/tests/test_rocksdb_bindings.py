@@ -8,7 +8,6 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import attrs
 import pytest
 from dengine_sm_rocksdb import Compression, RocksDBEngine, RocksDBOptions
 from support.polling import until
@@ -123,27 +122,6 @@ def test_the_option_is_refused_without_its_binding(tmp_path):
         builder(tmp_path / "node", use_rocksdict=True).build()
 
     assert not (tmp_path / "node").exists()
-
-
-@pytest.mark.usefixtures("without_rocksdict")
-def test_the_retired_option_does_not_ask_for_rocksdict():
-    with pytest.warns(DeprecationWarning, match="use_rocksdict"):
-        assert not RocksDBOptions(binding="rocksdict").use_rocksdict
-
-
-def test_a_subclass_loads_the_pickled_options_of_0_13_0():
-    @attrs.frozen(kw_only=True)
-    class Sharded(RocksDBOptions):
-        shard: int = 1
-
-    state = Sharded(shard=5).__getstate__()
-    del state["use_rocksdict"]
-
-    loaded = Sharded.__new__(Sharded)
-    loaded.__setstate__(state)
-
-    assert loaded == Sharded(shard=5)
-    assert not hasattr(loaded, "use_other")
 
 
 def test_later_pythons_keep_zstd_and_the_newest_format(tmp_path, monkeypatch):

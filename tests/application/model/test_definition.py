@@ -25,6 +25,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._types.values import call_codec, type_of
+from dengine_sm.application.failures import decode_rejection
 
 
 @attrs.frozen
@@ -201,7 +202,7 @@ def test_times_are_those_of_the_log() -> None:
 def test_a_rejection_whose_fields_do_not_fit_arrives_as_a_plain_one() -> None:
     module = "support.applications"
 
-    error = Rejected.decoded("OutOfStock", {"message": "", "more": 0}, {}, module)
+    error = decode_rejection("OutOfStock", {"message": "", "more": 0}, {}, module)
 
     assert (type(error), str(error)) == (Rejected, "OutOfStock: more=0")
 

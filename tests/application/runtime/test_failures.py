@@ -250,7 +250,7 @@ async def main(directory, *names):
         await node.tick()
         print(await node.query(Worker.show), (await node.describe_machine()).get("parked_timers"))
 
-from dengine_sm.application import watchdog
+from dengine_sm.application._runtime import watchdog
 watchdog._POLL_S, watchdog._FIRST_REPORT_S = 0.02, 0.2
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
 asyncio.run(main(*sys.argv[1:]))

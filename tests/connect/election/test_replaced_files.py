@@ -12,8 +12,7 @@ from support.polling import until
 from support.programs import Programs
 from support.variants import usually
 
-from dengine_sm._base import module_digests
-from dengine_sm._compat import modules
+from dengine_sm._base import import_hook, module_digests
 from dengine_sm._connect.election import loaded_code
 
 MACHINE = """
@@ -163,9 +162,9 @@ def test_importing_the_package_anew_does_not_multiply_the_searches(monkeypatch):
     asked = []
     finder = SimpleNamespace(find_spec=lambda name, *_: asked.append(name))
     monkeypatch.setattr(sys, "meta_path", [*sys.meta_path, finder])
-    monkeypatch.setattr(modules, "note_earlier_imports", lambda: None)
+    monkeypatch.setattr(import_hook, "note_earlier_imports", lambda: None)
     for _ in range(5):
-        modules.install()
+        import_hook.install()
 
     assert importlib.util.find_spec("late_and_missing") is None
     assert asked.count("late_and_missing") <= 2

@@ -15,7 +15,7 @@ def short(data):
 
 async def read(case, node, clock):
     if "ledger" in case:
-        audit = json.loads(await node.query(b'{"op": "audit"}'))
+        audit = json.loads(await node.query_bytes(b'{"op": "audit"}'))
         return {name: [*map(str, table.items())] for name, table in audit.items()}
     entries = dict((await node.scan(b"")).entries)
     sessions = [int(entries.pop(b"session/%d" % part, b"1")) for part in range(3)]
