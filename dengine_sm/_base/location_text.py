@@ -111,14 +111,8 @@ def is_url(text: str) -> bool:
     return bool(re.fullmatch("[a-z][a-z0-9+._-]*", scheme)) and scheme not in _SERVER_SCHEMES
 
 
-def is_address(text: str, *, was_path: bool = False) -> bool:
-    """Tell whether a text is the address of one or more servers, rather than a path.
-
-    `was_path` says that earlier releases took any text in this place for a path. Only a plain
-    `HOST:PORT` then counts as an address, and only if there is no data at a path of that name.
-    """
-    if was_path:
-        return bool(re.fullmatch(_HOST_AND_PORT, text)) and not inputs.has_data(text)
+def is_address(text: str) -> bool:
+    """Tell whether a text is the address of one or more servers, rather than a path."""
     if text.partition(":")[0].lower() in _SERVER_SCHEMES and ":" in text:
         return "@" not in text or text.startswith("unix:")
     is_path = ":" not in text or text.startswith(_EXPLICIT_PATH)

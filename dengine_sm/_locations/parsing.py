@@ -93,14 +93,8 @@ class Location:
             )
 
 
-def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
+def parse(given: str | os.PathLike[str]) -> Location:
     """Return the `Location` that a text or a path names; only a text has its variables expanded.
-
-    Args:
-        given: what the user has written.
-        was_path: whether earlier releases took any text in this place for a path. A colon alone
-            then does not make the text an address, and a directory with data wins over the URL of
-            the same name.
 
     Raises:
         ConfigError: the text is empty or malformed, or has a variable that is not set.
@@ -109,12 +103,12 @@ def parse(given: str | os.PathLike[str], *, was_path: bool = False) -> Location:
         return _at(os.fspath(given))
 
     text = expanded(given)
-    if not (text.strip() or was_path):
+    if not text.strip():
         raise ConfigError(EMPTY)
 
-    if is_url(text) and not (was_path and inputs.has_data(text)):
+    if is_url(text):
         return Location(Kind.BACKUP if _is_backup_scheme(text) else Kind.LOG, text)
-    if is_address(text, was_path=was_path):
+    if is_address(text):
         return Location(Kind.SERVERS, text)
     return _at(text)
 

@@ -95,10 +95,7 @@ async def _functions_of(client: Client, ids: set[str]) -> dict[str, str]:
 
 
 def _select(listed: list[dict[str, Any]], functions: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Return the tasks of the given functions, and name each function that has no failed task.
-
-    The CLI does the filtering, because an older server would ignore a filter in a request.
-    """
+    """Return the tasks of the given functions, and name each function that has no failed task."""
     failed = sorted({task["name"] for task in listed if task["state"] == "failed"})
     others = f"; functions with failed tasks: {', '.join(failed)}" if failed else ""
     for name in sorted({*functions}.difference(failed)):

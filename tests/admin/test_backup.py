@@ -95,14 +95,14 @@ async def test_what_is_verified_as_sound_starts_with_everything(tmp_path: Path) 
 def test_commands(tmp_path: Path, backup: bytes) -> None:
     first, second, file = tmp_path / "first", tmp_path / "second", tmp_path / "monday.tar"
 
-    written = cli("backup", file, "--data-dir", first)
+    written = cli("backup", file, "--target", first)
     mode = file.stat().st_mode
-    dumped = cli("dump", "1", "--from", file)
-    restored = cli("restore", file, "--data-dir", second)
-    sound = [cli("verify", path) for path in (file, first, second)]
+    dumped = cli("dump", "1", "--target", file)
+    restored = cli("restore", file, "--target", second)
+    sound = [cli("verify", "--target", path) for path in (file, first, second)]
     file.write_bytes(backup[:2000])
-    cut = cli("verify", file, "--json", code=None)
-    missing = cli("backup", file, "--data-dir", tmp_path / "third", code=None)
+    cut = cli("verify", "--target", file, "--json", code=None)
+    missing = cli("backup", file, "--target", tmp_path / "third", code=None)
 
     assert mode & 0o777 == 0o600
     assert [one.exit_code for one in (written, dumped, restored, *sound)] == [0] * 6
@@ -131,7 +131,7 @@ def stopped(tmp_path: Path) -> Path:
 def test_a_stopped_node_keeps_its_state_though_the_backend_is_not_named(stopped: Path) -> None:
     state = (stopped / "state-1").stat()
 
-    written = cli("backup", stopped.with_name("monday.tar"), "--data-dir", stopped)
+    written = cli("backup", stopped.with_name("monday.tar"), "--target", stopped)
 
     assert written.exit_code == _exit_codes.OK
     assert stored_by(stopped) == "sqlite"
@@ -144,9 +144,9 @@ def test_recover_finds_the_state_though_the_backend_is_not_named(stopped: Path) 
     data[2500] ^= 1
     log.write_bytes(data)
 
-    shown = cli("recover", "--data-dir", stopped, code=None)
+    shown = cli("recover", "--target", stopped, code=None)
     (stopped / "STATE").unlink()
-    lost = cli("recover", "--data-dir", stopped, code=None)
+    lost = cli("recover", "--target", stopped, code=None)
 
     assert "--from state: reaches entry 12" in shown.stdout
     assert "--from state: reaches entry 12" not in lost.stdout

@@ -48,13 +48,13 @@ def test_fixed_code_loses_nothing_and_a_restore_only_what_follows(tmp_path, requ
     data, before, new_url = tmp_path / "data", tmp_path / "before", url and f"{url}_new"
     with pytest.raises(DEngineError):
         run(Buggy, data, url, [b"first", b"earlier", b"poison", b"later"])
-    history = cli("history", "--from", url or data).stdout.splitlines()
+    history = cli("history", "--target", url or data).stdout.splitlines()
     [at] = [int(line.split()[0]) for line in history if "poison" in line]
 
-    assert "poison" in cli("history", "--from", url or data, "--since", at, "--until", at).stdout
-    cli("restore", url or data, "--until", at - 1, "--data-dir", before)
+    assert "poison" in cli("history", "--target", url or data, "--since", at, "--until", at).stdout
+    cli("restore", url or data, "--until", at - 1, "--target", before)
     if is_cluster:
-        cli("cluster", "seed", "--from", before, "--machine", f"{__name__}:Buggy", "--to", new_url)
+        cli("cluster", "seed", before, "--machine", f"{__name__}:Buggy", "--target", new_url)
 
     assert run(Buggy, tmp_path / "new" if is_cluster else before, new_url) == b"earlier"
     assert run(InMemory, data, url) == b"later"
@@ -63,7 +63,7 @@ def test_fixed_code_loses_nothing_and_a_restore_only_what_follows(tmp_path, requ
 def test_a_seed_replays_the_log_of_restored_keys(tmp_path, url):
     run("file", tmp_path / "data", url, [encode_command(Put(b"last", one)) for one in (b"1", b"2")])
 
-    cli("restore", url, "--data-dir", tmp_path / "before")
-    cli("cluster", "seed", "--from", tmp_path / "before", "--to", f"{url}_new")
+    cli("restore", url, "--target", tmp_path / "before")
+    cli("cluster", "seed", tmp_path / "before", "--target", f"{url}_new")
 
     assert run("file", tmp_path / "new", f"{url}_new") == b"2"

@@ -190,12 +190,12 @@ def test_backups_go_through_pipes_and_a_plain_restore_warns(tmp_path: Path) -> N
     restore(io.BytesIO(exported([KeyValue(b"a", b"1", 2, 2, 1, 0)], [], 2)), tmp_path / "first")
     os.mkfifo(pipe := tmp_path / "pipe")
 
-    printed = cli("backup", "-", "--data-dir", tmp_path / "first").stdout_bytes
+    printed = cli("backup", "-", "--target", tmp_path / "first").stdout_bytes
     with ThreadPoolExecutor() as pool:
         piped = pool.submit(pipe.read_bytes)
-        cli("backup", pipe, "--data-dir", tmp_path / "first")
+        cli("backup", pipe, "--target", tmp_path / "first")
     plain, bumped = (
-        cli("restore", "-", "--data-dir", tmp_path / name, *more, input=data)
+        cli("restore", "-", "--target", tmp_path / name, *more, input=data)
         for name, more, data in (("a", [], printed), ("b", ["--bump-revision=5"], piped.result()))
     )
 
@@ -223,7 +223,7 @@ def test_dump_reads_a_snapshot_of_etcd(tmp_path: Path) -> None:
     entries = [KeyValue(b"a", b"1", 2, 2, 1, 0), KeyValue(b"b", b"2", 3, 3, 1, 9)]
     (file := tmp_path / "etcd.db").write_bytes(exported(entries, [Lease(9, 60_000, 1, ())], 3))
 
-    dumped = cli("dump", "--from", file)
+    dumped = cli("dump", "--target", file)
 
     assert [*map(json.loads, dumped.stdout.splitlines())] == [
         {"op": "put", "key": "a", "value": "1"},

@@ -56,7 +56,15 @@ def root(tmp_path_factory):
 
 
 def verify(path, machine, *options, code=0):
-    return cli("verify", path, "--machine", f"{__name__}:{machine.__name__}", *options, code=code)
+    return cli(
+        "verify",
+        "--target",
+        path,
+        "--machine",
+        f"{__name__}:{machine.__name__}",
+        *options,
+        code=code,
+    )
 
 
 def installed(result):
@@ -65,8 +73,8 @@ def installed(result):
 
 @SOURCES
 def test_it_says_whether_it_has_installed(root, name):
-    assert "only the bytes were checked" in cli("verify", root / name).stdout
-    assert not any(installed(cli("verify", root / name, "--json")))
+    assert "only the bytes were checked" in cli("verify", "--target", root / name).stdout
+    assert not any(installed(cli("verify", "--target", root / name, "--json")))
     assert "'InMemory' has installed 1 snapshot\n" in verify(root / name, InMemory).stdout
     assert installed(verify(root / name, Converts, "--json")) == [True] + [False] * (name == "data")
 
@@ -79,7 +87,7 @@ def test_a_snapshot_that_does_not_install_is_a_problem(root, name):
 
     assert re.search(rf"ValueError: too many values \({re.escape(__file__)}:\d+\)", problem)
     assert "readable_formats" in verify(root / name, Second, code=4).stdout
-    assert "--machine" in cli("verify", root / name, "--backend", "file", code=3).stderr
+    assert "--machine" in cli("verify", "--target", root / name, "--backend", "file", code=3).stderr
     assert before == files_in(root)
 
 
@@ -100,12 +108,15 @@ def test_a_configuration_names_the_backend(tmp_path):
     asyncio.run(write(tmp_path, "file"))
     (config := tmp_path / "node.toml").write_text('[state_machine]\nbackend = "memory"')
 
-    assert "'memory' has installed" in cli("verify", tmp_path / "data", "--config", config).stdout
+    assert (
+        "'memory' has installed"
+        in cli("verify", "--target", tmp_path / "data", "--config", config).stdout
+    )
 
 
 def test_an_application_installs(tmp_path):
     with connect(Journal, tmp_path / "data") as journal:
         journal.execute(Journal.append, "a")
-        cli("backup", tmp_path / "backup.tar", "--data-dir", tmp_path / "data")
+        cli("backup", tmp_path / "backup.tar", "--target", tmp_path / "data")
 
     assert installed(verify(tmp_path / "backup.tar", Journal, "--json")) == [True]

@@ -15,10 +15,10 @@ from dengine_sm._backup.targets import open_target
 
 def errors_of(where, new, with_options=False):
     """Return the distinct errors of all readers."""
-    restore = ["restore", where, "--data-dir", new]
-    commands = [["history", "--from", where], ["verify", where], restore]
+    restore = ["restore", where, "--target", new]
+    commands = [["history", "--target", where], ["verify", "--target", where], restore]
     if with_options:
-        commands += [[*restore, "--take-over"], ["verify", where, "--branch", 1]]
+        commands += [[*restore, "--take-over"], ["verify", "--target", where, "--branch", 1]]
         commands += [[*restore, option, 1] for option in ("--since", "--until", "--branch")]
     results = [cli(*words, code=None) for words in commands]
     assert all(one.exit_code in (3, 5) for one in results)
@@ -56,7 +56,7 @@ def test_a_missing_directory(tmp_path):
     [error] = errors_of(missing.as_uri(), tmp_path / "new")
 
     assert "does not exist" in error
-    assert "does not exist" in cli("verify", missing, code=3).stderr
+    assert "does not exist" in cli("verify", "--target", missing, code=3).stderr
 
 
 @pytest.mark.slow
@@ -76,11 +76,11 @@ def test_object_storage_without_a_backup(tmp_path, monkeypatch):
 
 
 def test_verify_tells_an_empty_directory_from_the_remains_of_a_node(tmp_path):
-    found = json.loads(cli("verify", tmp_path, "--json", code=3).stdout)
+    found = json.loads(cli("verify", "--target", tmp_path, "--json", code=3).stdout)
     assert "has no backup: it is empty" in found["problem"]
 
     with connect(Journal, tmp_path) as journal:
         journal.query(Journal.read)
     shutil.rmtree(tmp_path / "log")
 
-    assert "the commit log is missing" in cli("verify", tmp_path, code=4).stdout
+    assert "the commit log is missing" in cli("verify", "--target", tmp_path, code=4).stdout

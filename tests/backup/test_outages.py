@@ -164,4 +164,4 @@ async def test_a_hung_directory_delays_no_commit_under_gevent(tmp_path, pytestco
 
     subprocess.run(command, check=True, timeout=60, cwd=pytestconfig.rootpath / "tests")
 
-    assert "while it hangs" in (await cli_async("dump", "--from", target)).stdout
+    assert "while it hangs" in (await cli_async("dump", "--target", target)).stdout

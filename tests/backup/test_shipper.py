@@ -401,7 +401,7 @@ async def test_a_restored_directory_opens_a_branch_and_the_old_writer_notices(da
 @pytest.mark.parametrize("source", ["backup", "data", "file.tar"])
 def test_abandoning_commits_needs_both_until_and_take_over(data, target, source):
     def restored(name, *options):
-        cli("restore", origin, "--data-dir", data.with_name(name), *options)
+        cli("restore", origin, "--target", data.with_name(name), *options)
         return data.with_name(name)
 
     def write(path):
@@ -418,7 +418,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
         refused[restored("outdated", "--take-over")] = "has grown since.*stop it, and restore again"
         write(data)
     else:
-        refusal = cli("restore", origin, "--data-dir", data, "--take-over", code=3).output
+        refusal = cli("restore", origin, "--target", data, "--take-over", code=3).output
         assert "found no continuous backup" in refusal
     before = objects_in(target)
     for path, reason in refused.items():

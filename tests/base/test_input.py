@@ -203,7 +203,7 @@ def test_files_may_be_pipes(shell: Shell) -> None:
     call(shell, "put", "p/1", "1")
 
     output = shell.run(
-        "dengine-sm backup - | dengine-sm dump p/ --from /dev/fd/3 3<&0 | sed s,p/,q/, "
+        "dengine-sm backup - | dengine-sm dump p/ --target /dev/fd/3 3<&0 | sed s,p/,q/, "
         "| dengine-sm load /dev/stdin"
     )
 
@@ -305,10 +305,10 @@ def test_letter_case_counts_between_two_similar_names(
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("dengine-sm backup - | dengine-sm verify /dev/stdin", "/dev/stdin: sound"),
+        ("dengine-sm backup - | dengine-sm verify --target /dev/stdin", "/dev/stdin: sound"),
         ("dengine-sm backup --json - > out.tar", '"file": "-"'),
         ("echo text | dengine-sm verify --json -", '"path": "-"'),
-        ("echo text | dengine-sm dump --from /dev/fd/3 3<&0", "error: /dev/fd/3: "),
+        ("echo text | dengine-sm dump --target /dev/fd/3 3<&0", "error: /dev/fd/3: "),
         ("echo text | dengine-sm config check --json /dev/stdin", "/dev/stdin: cannot be read"),
         ("echo | dengine-sm config check /dev/stdin", "/dev/stdin: no problems"),
     ],

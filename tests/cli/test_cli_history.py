@@ -87,12 +87,12 @@ IMPORTS = "import pydantic", "from uuid import UUID\nfrom decimal import Decimal
 
 
 def commits(data, *words):
-    return cli_json("history", "--from", data, "--limit", 0, *words)
+    return cli_json("history", "--target", data, "--limit", 0, *words)
 
 
 def lines(data, *words):
     """Return the column of calls."""
-    result = cli("history", "--from", data, *words)
+    result = cli("history", "--target", data, *words)
     return [line[50:] for line in result.stdout.splitlines()[1:]]
 
 
@@ -269,7 +269,7 @@ def test_filters_by_position_and_time(edited):
 
     by_position = commits(edited, "--since", first["position"], "--until", last["position"])
     by_time = commits(edited, "--since", first["time"], "--until", last["time"])
-    newest = cli("history", "--from", edited, "--json", "--limit", 2)
+    newest = cli("history", "--target", edited, "--json", "--limit", 2)
 
     assert by_position == found[3:6]
     instant = lambda one: datetime.fromisoformat(one["time"])  # noqa: E731 - short
@@ -289,7 +289,7 @@ def test_filters_by_position_and_time(edited):
     ],
 )
 def test_refuses_a_filter_that_cannot_match(edited, words, text):
-    result = cli("history", "--from", edited, *words, code=None)
+    result = cli("history", "--target", edited, *words, code=None)
 
     assert (result.exit_code in (2, 3), result.stdout) == (True, "")
     assert text in result.stderr
@@ -361,7 +361,9 @@ async def test_lists_the_keys_of_a_key_value_store_and_no_values(tmp_path):
     ]
     assert len(commits(tmp_path, "--command", "put")) == 2
     assert "hunter2" not in json.dumps(commits(tmp_path, "--all"))
-    assert "needs a Machine" in cli("history", "--from", tmp_path, "--field", "a", code=None).stderr
+    assert (
+        "needs a Machine" in cli("history", "--target", tmp_path, "--field", "a", code=None).stderr
+    )
 
 
 async def test_a_server_requires_the_role_root_and_shows_no_user(shop, tmp_path):

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 from click.testing import Result
-from support.cli import cli
+from support.cli import cli, cli_json
 from support.polling import until, until_async
 
 from dengine_sm import ClientError
@@ -254,7 +254,7 @@ def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("delete", "f/2")
     lines = [
         *node.events("dump", "f/"),
-        *node.events("dump", "f/", "--from", tmp_path / "live.tar"),
+        *cli_json("dump", "f/", "--target", tmp_path / "live.tar"),
     ]
 
     assert done.stdout.startswith(f"{tmp_path / 'live.tar'}: has everything up to entry ")
@@ -465,9 +465,9 @@ def test_a_lost_log_is_refused_until_the_choice_is_made(tmp_path: Path) -> None:
         path.unlink()
 
     reason = refused("run", "--data-dir", tmp_path)
-    shown = cli("recover", "--data-dir", tmp_path, "--json", code=None)
+    shown = cli("recover", "--target", tmp_path, "--json", code=None)
     still_refused = refused("run", "--data-dir", tmp_path)
-    chosen = cli("recover", "--data-dir", tmp_path, "--from", "log")
+    chosen = cli("recover", "--target", tmp_path, "--from", "log")
 
     assert "'dengine-sm recover'" in reason
     assert still_refused == reason

@@ -69,7 +69,7 @@ FIELDS = "cards", "words", "logins", "seen", "master"
 
 
 def exported(data, *flags):
-    cli("export", file := data.with_name("out.sqlite"), "--from", data, *flags)
+    cli("export", file := data.with_name("out.sqlite"), "--target", data, *flags)
     with closing(sqlite3.connect(file)) as database:
         return str([[*database.execute(f"SELECT * FROM {one}")] for one in FIELDS])
 
@@ -104,8 +104,8 @@ def test_a_mark_masks_every_listing_and_can_be_added_and_removed(tmp_path):
     plain = opened("None", data, "FIRST")
 
     views = opened("Secret", data, "LEAK")
-    views += [cli("history", "--from", data, "--field", one).stdout for one in FIELDS]
-    views += [cli("history", "--from", data).stdout, exported(data)]
+    views += [cli("history", "--target", data, "--field", one).stdout for one in FIELDS]
+    views += [cli("history", "--target", data).stdout, exported(data)]
 
     assert all("FIRST" in one for one in plain)
     assert [one for one in views if "LEAK" in one or MASK not in one] == []
@@ -113,7 +113,7 @@ def test_a_mark_masks_every_listing_and_can_be_added_and_removed(tmp_path):
     assert f'timer note(word="{MASK}")' in views[-2]
     assert "LEAK" in exported(data, "--reveal-secrets")
     assert all("THIRD" in one for one in opened("None", data, "THIRD"))
-    listed = cli("history", "--from", data).stdout
+    listed = cli("history", "--target", data).stdout
     assert ("THIRD" in listed, "LEAK" in listed) == (True, False)
 
 
@@ -210,8 +210,8 @@ def test_lists_unusual_values_as_printable_json(tmp_path, caplog):
                 assert line.isprintable()
                 assert "cannot be shown" not in line
                 json.loads(line, parse_int=str, parse_constant=pytest.fail)
-    assert "put(value=[-1000" in cli("history", "--from", data, "--field", "items").stdout
-    assert "rows: 2" in cli("export", tmp_path / "odd.sqlite", "--from", data).stdout
+    assert "put(value=[-1000" in cli("history", "--target", data, "--field", "items").stdout
+    assert "rows: 2" in cli("export", tmp_path / "odd.sqlite", "--target", data).stdout
 
 
 COUNTER = """
@@ -249,7 +249,7 @@ async def test_a_time_says_which_commits_a_clock_that_was_ahead_leaves_out(
         text = f"positions {last + 1} to {node.status().last_applied.index} are left out"
     until = at(start + 150_000)
 
-    said = cli("history", "--from", tmp_path, "--until", until.isoformat()).stderr
+    said = cli("history", "--target", tmp_path, "--until", until.isoformat()).stderr
     with connect(counter, tmp_path, readonly=True, at=until) as past:
         assert past.query(counter.get) == (1 if ahead_s else 3)
 
@@ -263,7 +263,7 @@ def test_a_restored_directory_dates_its_start_and_starts_without_a_warning(tmp_p
         service.execute(counter.add)
         cli("snapshot", "--target", data)
     until = datetime.now(UTC)
-    cli("restore", data, "--until", until.isoformat(), "--data-dir", restored)
+    cli("restore", data, "--until", until.isoformat(), "--target", restored)
 
     with connect(counter, restored, readonly=True, at=until) as past:
         assert past.query(counter.get) == 1
@@ -272,4 +272,4 @@ def test_a_restored_directory_dates_its_start_and_starts_without_a_warning(tmp_p
 
     said = [(one.levelname, one.message) for one in caplog.records if "rebuilding" in one.message]
     assert said == [("INFO", "rebuilding the state: the directory was restored")]
-    assert "is after the retained history" in cli("history", "--from", data, "--since", 99).stderr
+    assert "is after the retained history" in cli("history", "--target", data, "--since", 99).stderr

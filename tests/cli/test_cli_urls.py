@@ -140,10 +140,22 @@ def data():
 @pytest.mark.parametrize(
     "line",
     [
-        *("URL", "status URL", "status --timeout=URL", "verify URL", "backup URL", "load URL"),
-        *("recover --data-dir URL", "run --config URL", "defrag --target URL", "move URL URL"),
-        *("restore . --data-dir URL", "record --machine a:B --data-dir URL out"),
-        *("history --since URL", "plan --machine URL .", "cluster seed --to URL"),
+        *(
+            "URL",
+            "status URL",
+            "status --timeout=URL",
+            "verify --target URL",
+            "backup URL",
+            "load URL",
+        ),
+        *(
+            "recover --target URL",
+            "run --config URL",
+            "defrag --target URL",
+            "move URL --target URL",
+        ),
+        *("restore . --target URL", "record --machine a:B --target URL out"),
+        *("history --since URL", "plan --machine URL --target .", "cluster seed URL --target URL"),
     ],
 )
 def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, secret, caplog):
@@ -165,7 +177,7 @@ def test_a_url_in_the_wrong_place_is_refused_without_its_password(line, scheme, 
         f"host=127.0.0.1 port=1 password={PASSWORD}",
     ],
 )
-@pytest.mark.parametrize("line", ["backup out.tar --data-dir", "history --from", "status --target"])
+@pytest.mark.parametrize("line", ["backup out.tar --target", "history --target", "status --target"])
 def test_a_mistyped_url_is_not_taken_for_a_directory(line, value, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", value)
 
@@ -176,15 +188,17 @@ def test_a_mistyped_url_is_not_taken_for_a_directory(line, value, monkeypatch):
     assert PASSWORD not in result.output
 
 
-@pytest.mark.parametrize("scheme", ["file", "postgresql", "https"])
-def test_a_path_that_looks_like_a_url_works_as_in_0_3_0_if_it_exists(data, scheme):
-    Path(f"{scheme}:/club").mkdir(parents=True)
-    Path(data).rename(f"{scheme}:/club/data")
+@pytest.mark.parametrize("name", ["file://club/data", "postgresql://club/data", "club:9081", "a:b"])
+@pytest.mark.parametrize("line", ["history --target", "run --data-dir", "restore --target new"])
+def test_a_data_directory_whose_name_is_an_address_needs_a_dot(data, name, line):
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(data).rename(name)
 
-    cli("backup", f"{scheme}://club/monday.tar", "--data-dir", f"{scheme}://club/data")
+    refused = cli(*line.split(), name, code=3)
 
-    assert "join" in cli("history", "--from", f"{scheme}://club/data").stdout
-    cli("verify", f"{scheme}://club/monday.tar")
+    assert "also the path of a data directory; start the path with ./" in refused.stderr
+    assert "join" in cli("history", "--target", Path(name).absolute()).stdout
+    assert "join" in cli("history", "--target", f"./{Path(name)}").stdout
 
 
 @pytest.mark.slow
@@ -209,12 +223,12 @@ def test_a_laptop_operates_a_service_without_its_code(url, monkeypatch):
     dumped = cli("dump").stdout
     assert ("ada" in dumped, "1234" in dumped) == (True, False)
     assert lines("export", "out.sqlite")[0]["tables"]["members"] == 2
-    for place in ([], [url], ["--from", url], ["--data-dir", url]):
+    for place in ([], ["--target", url]):
         assert lines("plan", *CLUB, *place)[0]["changes"] == []
-    cli("restore", url, "--data-dir", "restored")
+    cli("restore", url, "--target", "restored")
     Path("node.toml").write_text(f'[log]\nurl = "{url}"\n')
-    cli("backup", "club.tar", "--config", "node.toml")
-    cli("restore", "club.tar", "--data-dir", "copy")
+    cli("backup", "club.tar", "--target", "node.toml")
+    cli("restore", "club.tar", "--target", "copy")
     for directory in ("./restored", "./copy"):
         with connect(Club, directory) as club:
             assert club.query(Club.names) == ["ada", "cy"]
@@ -238,7 +252,7 @@ def test_no_command_creates_a_log(url):
         f"call {CLUB[0]}=a:B",
     ):
         assert "does not exist" in cli(*line.split(), "--target", url, code=3).stderr
-    assert "does not exist" in cli("move", url, "data", code=3).stderr
+    assert "does not exist" in cli("move", url, "--target", "data", code=3).stderr
     assert not Path("data").exists()
 
 
@@ -263,7 +277,9 @@ def test_a_purge_reaches_the_log_and_every_live_cache(url, no_wait, monkeypatch)
 
         assert files_with(b"erased-person", "one", "two", "laptop") == []
         assert two.query(Club.names) == ["ada"]
-    cli("move", url, "all")  # which copies the oldest snapshot, and all records after it
+    cli(
+        "move", url, "--target", "all"
+    )  # which copies the oldest snapshot, and all records after it
     assert files_with(b"ada", "all")
     assert files_with(b"erased-person", "all") == []
 
@@ -293,7 +309,7 @@ def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url,
         patch.setattr(ApplicationState, "has_maintenance", lambda *_, **__: False)
         patch.setattr(maintenance, "maintain", lambda _: None)
         run_node(Club2, lambda node: node.execute(Club2.invite, "bob"), node=own)
-    cli("move", data, url)
+    cli("move", data, "--target", url)
     [status] = lines("status", "--target", url)
     assert (status["machine"]["converting"], status["shared_log"]["nodes"]) == (["members"], [])
 
@@ -305,30 +321,30 @@ def test_a_purge_asks_for_the_code_while_values_wait_for_a_conversion(data, url,
 def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", any_url)
 
-    assert "history did not come along" in cli("move", data, "$DATABASE_URL").stdout
+    assert "history did not come along" in cli("move", data, "--target", "$DATABASE_URL").stdout
 
     with pytest.raises(StorageError, match="its data is moved to"), connect(Club, "./data") as club:
         club.execute(Club.join, "forgotten")
     with pytest.raises(StorageError, match="its data is moved to"):
         connect(Club, "./data", readonly=True).open()
-    assert len(lines("history", "--from", data, "--command", "join")) == 1
+    assert len(lines("history", "--target", data, "--command", "join")) == 1
     with on_host("one", any_url) as club:
         assert club.once("first").execute(Club.join, "ada") == 1
         assert club.once("second").execute(Club.join, "cy") == 2
-    assert "holds data" in cli("move", any_url, data, code=4).stderr
+    assert "holds data" in cli("move", any_url, "--target", data, code=4).stderr
 
-    assert "history came along" in cli("move", "$DATABASE_URL", "back").stdout
+    assert "history came along" in cli("move", "$DATABASE_URL", "--target", "back").stdout
 
     with pytest.raises(DEngineError, match="is sealed at record"), on_host("one", any_url):
         pass
-    assert len(lines("history", "--from", any_url, "--command", "join")) == 2
+    assert len(lines("history", "--target", any_url, "--command", "join")) == 2
     with connect(Club, "./back") as club:
         assert club.once("first").execute(Club.join, "ada") == 1
         assert club.once("second").execute(Club.join, "cy") == 2
         assert club.execute(Club.join, "di") == 3
         jobs = [lines(kind, "list", "--target", "./back") for kind in ("tasks", "timers")]
         assert [[one["arguments"] for one in kind] for kind in jobs] == [[{"name": '"bob"'}]] * 2
-    assert len(lines("history", "--from", "back", "--command", "join")) == 5  # also the retries
+    assert len(lines("history", "--target", "back", "--command", "join")) == 5  # also the retries
 
 
 @pytest.mark.slow
@@ -357,8 +373,8 @@ def test_another_search_path_neither_reads_nor_moves_the_log(url):
     for options in ({}, {"readonly": True}):
         with pytest.raises(DEngineError, match="=staging"), connect(Club, staging, **options):
             pass
-    assert "schema=NAME" in cli("move", staging, "back", code=3).stderr
-    assert len(lines("history", "--from", url, "--command", "join")) == 1
+    assert "schema=NAME" in cli("move", staging, "--target", "back", code=3).stderr
+    assert len(lines("history", "--target", url, "--command", "join")) == 1
 
 
 @pytest.mark.slow
@@ -369,13 +385,13 @@ def test_a_log_serves_nobody_until_its_move_has_finished(data, any_url, monkeypa
 
     with monkeypatch.context() as patch:
         patch.setattr(move, "seed_log", interrupt)
-        cli("move", data, any_url, code=130)
+        cli("move", data, "--target", any_url, code=130)
     for options in ({}, {"create": False}, {"host": False}, {"readonly": True}):
         with pytest.raises(DEngineError, match="being filled"), connect(Club, any_url, **options):
             pass
-    assert "being filled" in cli("history", "--from", any_url, code=4).stderr
+    assert "being filled" in cli("history", "--target", any_url, code=4).stderr
 
-    cli("move", data, any_url)
+    cli("move", data, "--target", any_url)
 
     with on_host("one", any_url) as club:
         assert club.query(Club.names) == ["ada"]
@@ -386,10 +402,10 @@ def test_a_move_refuses_what_is_in_use_or_has_data(data, url, monkeypatch):
     monkeypatch.setattr(move, "_FADE_S", 0)
     with connect(Club, "./data") as club:
         club.query(Club.names)
-        assert "in use" in cli("move", data, url, code=4).stderr
+        assert "in use" in cli("move", data, "--target", url, code=4).stderr
     with on_host("one", url):
-        assert "is in use by" in cli("move", url, "back", code=4).stderr
-    assert "has data" in cli("move", data, url, code=4).stderr
+        assert "is in use by" in cli("move", url, "--target", "back", code=4).stderr
+    assert "has data" in cli("move", data, "--target", url, code=4).stderr
     assert not Path("back").exists()
     assert not Path(data, "MOVED").exists()
 
@@ -401,20 +417,20 @@ def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(move, "seed_log", lambda *_: asyncio.sleep(0))
-        assert "has lost the snapshot" in cli("move", data, url, code=4).stderr
+        assert "has lost the snapshot" in cli("move", data, "--target", url, code=4).stderr
     for step in ("seed_log", "_verify_seed"):
         with monkeypatch.context() as patch:
             patch.setattr(move, step, interrupt)
-            cli("move", data, url, code=130)
-    cli("move", data, url)
-    cli("move", data, f"{url}x", code=3)  # this copy is outdated now
+            cli("move", data, "--target", url, code=130)
+    cli("move", data, "--target", url)
+    cli("move", data, "--target", f"{url}x", code=3)  # this copy is outdated now
     for step in ("_verify_copy", "hand_to_owner"):
         with monkeypatch.context() as patch:
             patch.setattr(move, step, interrupt)
-            cli("move", url, "back", code=130)
+            cli("move", url, "--target", "back", code=130)
         with pytest.raises(StorageError, match="has not finished"), connect(Club, "./back") as club:
             club.query(Club.names)
-    cli("move", url, "back")
+    cli("move", url, "--target", "back")
     with connect(Club, "./back") as club:
         assert club.query(Club.names) == ["ada"]
 
@@ -434,13 +450,16 @@ async def test_a_node_that_a_move_cannot_see_loses_no_acknowledged_write(url, mo
     monkeypatch.setattr(OnServers, "seal", write_and_seal)
     async with NodeBuilder(NodeConfig(log=LogSection(url=url))).build() as node:
         await put(b"early")
-        assert "repeat the move" in (await asyncio.to_thread(cli, "move", url, "a", code=4)).stderr
+        assert (
+            "repeat the move"
+            in (await asyncio.to_thread(cli, "move", url, "--target", "a", code=4)).stderr
+        )
         with pytest.raises(DEngineError):
             await put(b"too late")
     monkeypatch.setattr(OnServers, "seal", seal)
-    await asyncio.to_thread(cli, "move", url, "a")
+    await asyncio.to_thread(cli, "move", url, "--target", "a")
 
-    dump = await asyncio.to_thread(cli, "dump", "--from", "a")
+    dump = await asyncio.to_thread(cli, "dump", "--target", "a")
     assert [json.loads(one)["key"] for one in dump.stdout.splitlines()] == ["early", "just before"]
 
 
@@ -456,12 +475,12 @@ def run_node(machine, work, **sections):
 @pytest.mark.usefixtures("prompt_departures")
 def test_a_custom_machine_moves(url, no_wait):
     run_node(InMemory, lambda node: node.propose(b"a"), node=NodeSection(data_dir=Path("data")))
-    assert "--machine" in cli("move", "data", url, code=3).stderr
-    cli("move", "data", url, *COUNTER)
+    assert "--machine" in cli("move", "data", "--target", url, code=3).stderr
+    cli("move", "data", "--target", url, *COUNTER)
     run_node(InMemory, lambda node: node.propose(b"b"), log=LogSection(url=url))
     assert lines("status", "--target", url)[0]["format"] == "counter/1"
     assert "add --machine" in cli("backup", "out", "--target", url, code=3).stderr
-    cli("move", url, "back")
+    cli("move", url, "--target", "back")
     back = NodeSection(data_dir=Path("back"))
     assert run_node(InMemory, lambda node: node.read(b"count"), node=back) == b"2"
 
@@ -476,24 +495,24 @@ def test_keys_and_values_on_a_url_that_run_has_created(url, no_wait):
             cli("put", "k", "v", "--target", url)
         finally:
             node.terminate()
-    cli("move", url, "data")
-    cli("move", "data", f"{url}x")
+    cli("move", url, "--target", "data")
+    cli("move", "data", "--target", f"{url}x")
     assert cli("get", "k", "--target", f"{url}x").stdout == "v\n"
-    assert json.loads(cli("dump", "--from", f"{url}x").stdout)["value"] == "v"
+    assert json.loads(cli("dump", "--target", f"{url}x").stdout)["value"] == "v"
 
 
 @pytest.mark.slow
 def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", url)
-    cli("backup", "monday.tar", "--data-dir", data)
-    seed = "cluster", "seed", "--archive", "monday.tar"
+    cli("backup", "monday.tar", "--target", data)
+    seed = "cluster", "seed", "monday.tar"
 
     assert "--target" in cli(*seed, code=2).output
-    assert "is a data directory" in cli(*seed, "--to", "./data", code=3).output
-    output = cli(*seed, "--to", "$DATABASE_URL").stdout
+    assert "is a data directory" in cli(*seed, "--target", "./data", code=3).output
+    output = cli(*seed, "--target", "$DATABASE_URL").stdout
     assert "1 x timer join" in output
     assert "1 x task" in output
-    assert [one["name"] for one in lines(*seed, "--to", f"{url}x")[0]["timers"]] == ["join"]
+    assert [one["name"] for one in lines(*seed, "--target", f"{url}x")[0]["timers"]] == ["join"]
 
     with on_host("one", url) as club:
         assert club.query(Club.names) == ["ada"]

@@ -39,11 +39,11 @@ def columns(table):
 
 
 def export(*words, code=0):
-    return cli("export", "out.sqlite", "--from", "data", *words, code=code)
+    return cli("export", "out.sqlite", "--target", "data", *words, code=code)
 
 
 def dump(*words):
-    return [*map(json.loads, cli("dump", "--from", "data", *words).stdout.splitlines())]
+    return [*map(json.loads, cli("dump", "--target", "data", *words).stdout.splitlines())]
 
 
 def last_position():
@@ -231,7 +231,7 @@ def test_a_dump_without_code_equals_that_of_the_primary_worker():
         observed = dump("--at", head["last_applied"])
         cli("export", "out.sqlite", "--target", "data")
 
-    assert cli("dump", "--target", "data").stdout == cli("dump", "--from", "data").stdout
+    assert cli("dump", "--target", "data").stdout == cli("dump", "--target", "data").stdout
     assert observed == [head, *sorted(lines, key=lambda line: line["field"])]
     assert select("SELECT count(*) FROM users") == [(0,)]
 
@@ -263,7 +263,7 @@ def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
         raise KeyboardInterrupt
 
     full = subprocess.run(
-        [sys.executable, "-Bm", "dengine_sm.cli", "export", "out.sqlite", "--from", "data"],
+        [sys.executable, "-Bm", "dengine_sm.cli", "export", "out.sqlite", "--target", "data"],
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_FSIZE, (len(earlier) - 1,) * 2),
         capture_output=True,
         text=True,

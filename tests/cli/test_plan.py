@@ -34,10 +34,10 @@ def data(original, tmp_path):
 
 @pytest.fixture
 def plan(tmp_path):
-    def plan(text, *words):
+    def plan(text, target, *words):
         file = tmp_path / f"planned_{next(NUMBERS)}.py"
         file.write_text(f"from support.applications import program\nSite = program({text!r}).Site")
-        result = cli("plan", "--machine", f"{file}:Site", *words, code=None)
+        result = cli("plan", "--machine", f"{file}:Site", "--target", target, *words, code=None)
         return result.exit_code, result.output
 
     return plan
@@ -89,23 +89,20 @@ def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_pa
     text, file = source(more=version_2()), tmp_path / "backup.tar"
     expected, config = plan(text, data), tmp_path / "node.toml"
     config.write_text(f"[node]\ndata_dir = '{data}'")
-    places = [[data], ["--target", data], [file], ["--config", config], ["--data-dir", data]]
-    places += [["--from", one] for one in (data, file, config)]
+    places = [data, file, config]
 
     with connect(machine := site(), data) as service:
         cli("backup", file, "--target", data)
-        observed = [plan(text, *words) for words in places]
+        observed = [plan(text, place) for place in places]
         service.execute(machine.do, "pass")
 
     assert observed == [expected] * len(places)
     assert "CANNOT be rolled back" in expected[1]
-    assert plan(text, file, "--target", data)[0] == 2
-    assert plan(text, file, "--from", data)[0] == 2
 
 
 def test_reads_a_directory_that_a_node_has_locked(data, plan):
     with DirectoryLock(data).held():
-        code, output = plan(source(UNIQUE), "--from", data)
+        code, output = plan(source(UNIQUE), data)
 
     assert code == 1
     assert "users[0] has the same value" in output
@@ -114,7 +111,7 @@ def test_reads_a_directory_that_a_node_has_locked(data, plan):
 def test_refuses_the_data_of_another_class_and_a_missing_directory(data, plan, tmp_path):
     code, output = plan(source(("(Machine)", "(Machine, data_name='Other')")), data)
 
-    assert (code, plan(source(), "--data-dir", tmp_path / "missing")[0]) == (3, 3)
+    assert (code, plan(source(), tmp_path / "missing")[0]) == (3, 3)
     assert "holds the data of 'machine Site'" in output
 
 
@@ -135,7 +132,7 @@ def test_a_periodic_command_can_be_removed(tmp_path, plan):
 def test_logged_calls_are_replayed_with_the_class(case, tmp_path):
     with tarfile.open(Path(__file__).parents[1] / "releases/data/6286cdb.tar.xz") as archive:
         archive.extractall(tmp_path, filter="data")
-    place = ["--from", str(tmp_path / case / "data")]
+    place = ["--target", str(tmp_path / case / "data")]
     words = [*place, "--machine", "releases.data.raffle:NewRaffle"]
 
     planned, dumped = (cli(name, *words) for name in ("plan", "dump"))

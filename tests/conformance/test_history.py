@@ -84,7 +84,7 @@ def test_names_each_call_with_another_result_or_state(tmp_path, backend, snapsho
     calls = [(Shop.add, "chair", 3), (Shop.clear, "chair")]
     run(Shop, tmp_path, calls, backend=backend, snapshots=snapshots)
     file = tmp_path / "history"
-    options = ["--machine", f"{__name__}:Shop", "--data-dir", str(tmp_path / "data"), str(file)]
+    options = ["--machine", f"{__name__}:Shop", "--target", str(tmp_path / "data"), str(file)]
 
     result = cli("record", "--json", *options)
 

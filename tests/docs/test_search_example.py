@@ -286,7 +286,7 @@ def test_three_nodes_search_alike_after_kills_and_a_restore(shell, index):
         shell.run(f"dengine-sm backup backup.tar --target {nodes['a'][1]}")
         kill("a", "b", "c")
         shell.variables["DENGINE_SM__LOG__OPTIONS__STREAM"] = "restored"
-        shell.run("dengine-sm cluster seed --config log/log.toml --archive backup.tar")
+        shell.run("dengine-sm cluster seed backup.tar --target log/log.toml")
         start("d", "e", "f")
         write("d")
         expect_equal_searches()

@@ -126,8 +126,8 @@ def test_a_restore_is_a_prefix_that_reaches_the_shipped_position(seed, tmp_path,
             shutil.rmtree(data)
             s3.is_down, s3.answers_to_lose, data = False, 0, tmp_path / f"day{day}"
 
-            verified = json.loads(cli("verify", s3.url(), "--json").stdout)
-            options = "--data-dir", data, "--take-over", "--json"
+            verified = json.loads(cli("verify", "--target", s3.url(), "--json").stdout)
+            options = "--target", data, "--take-over", "--json"
             restored = json.loads(cli("restore", s3.url(), *options).stdout)
             with connect(Journal, data, readonly=True) as found:
                 lines = found.query(Journal.read)
@@ -138,4 +138,4 @@ def test_a_restore_is_a_prefix_that_reaches_the_shipped_position(seed, tmp_path,
             assert restored["last_applied"] >= verified["last_applied"] >= service.shipped
             promised = [n for index, n in service.counts.items() if index <= service.shipped]
             assert len(lines) >= max(promised)
-            cli("verify", data)
+            cli("verify", "--target", data)

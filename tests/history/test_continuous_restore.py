@@ -48,7 +48,7 @@ def lines_in(where, **options):
 
 
 def restore(backup, data, *options, code=0):
-    return cli("restore", backup, "--data-dir", data, *options, code=code)
+    return cli("restore", backup, "--target", data, *options, code=code)
 
 
 def objects(backup, kind):
@@ -93,7 +93,7 @@ def test_a_restore_has_the_state_and_its_history(backup, at, tmp_path):
     assert lines_in(data) == "abcd"
     assert [lines_in(data, at=at[letter]) for letter in "abc"] == ["a", "ab", "abc"]
     assert len(os.listdir(data / "snapshots")) == len(objects(backup, "snapshots"))
-    assert cli("history", "--from", data).stdout == cli("history", "--from", backup).stdout
+    assert cli("history", "--target", data).stdout == cli("history", "--target", backup).stdout
     with connect(Journal, data) as trial:
         assert trial.execute(Journal.append, "e") == 5
     assert files_in(backup) == before
@@ -103,12 +103,12 @@ def test_every_reader_takes_a_path_or_a_url(backup, written, at, tmp_path):
     for number, where in enumerate([backup, backup.as_uri()]):
         assert lines_in(where) == "abcd"
         assert lines_in(where, at=at["c"]) == lines_in(where, at=written[2]["c"]) == "abc"
-        assert '"d"' in cli("dump", "--from", where).stdout
-        assert '"d"' not in cli("dump", "--from", where, "--at", at["c"]).stdout
-        assert "rows: 5" in cli("export", tmp_path / f"{number}.sqlite", "--from", where).stdout
-        plan = cli("plan", "--machine", "support.journal:Journal", "--from", where)
+        assert '"d"' in cli("dump", "--target", where).stdout
+        assert '"d"' not in cli("dump", "--target", where, "--at", at["c"]).stdout
+        assert "rows: 5" in cli("export", tmp_path / f"{number}.sqlite", "--target", where).stdout
+        plan = cli("plan", "--machine", "support.journal:Journal", "--target", where)
         assert "would work" in plan.stdout
-        found = json.loads(cli("verify", where, "--json").stdout)
+        found = json.loads(cli("verify", "--target", where, "--json").stdout)
         assert (found["last_applied"], found["problem"]) == (at["d"], None)
         assert written[2]["c"] < datetime.fromisoformat(found["time"]) < written[2]["d"]
 
@@ -120,8 +120,10 @@ def test_a_backup_is_not_taken_for_a_data_directory(backup, tmp_path):
             connect(Journal, where)
 
     assert "is a continuous backup" in cli("snapshot", "--target", backup.as_uri(), code=3).stderr
-    assert "does not exist" in cli("verify", (tmp_path / "typo").as_uri(), code=3).stderr
-    assert "has no backup" in cli("verify", tmp_path.as_uri(), code=3).stderr
+    assert (
+        "does not exist" in cli("verify", "--target", (tmp_path / "typo").as_uri(), code=3).stderr
+    )
+    assert "has no backup" in cli("verify", "--target", tmp_path.as_uri(), code=3).stderr
     assert "has no branch 7" in restore(backup, tmp_path / "a", "--branch", 7, code=3).stderr
     assert "has no backup" in restore(tmp_path, tmp_path / "a", "--since", 1, code=3).stderr
     assert files_in(backup) == before
@@ -141,7 +143,7 @@ def test_each_missing_or_damaged_object_is_named(backup, at, harm, tmp_path):
         harm(copy / name)
         is_harmless = harm is os.unlink and name.startswith(("snapshots", "branches"))
 
-        output = cli("verify", copy, code=0 if is_harmless else 4).output
+        output = cli("verify", "--target", copy, code=0 if is_harmless else 4).output
         assert name in output or (is_harmless and name.startswith("branches"))
         if name.startswith("log") and int(name[-20:]) > at["c"]:
             assert name in restore(copy, data, code=4).stderr
@@ -200,7 +202,7 @@ def test_objects_that_expire_while_they_are_read_are_no_damage(
     if reader == "restore":
         restore(backup, tmp_path / "data")
     elif reader == "verify":
-        assert f"from position {at['c']}" in cli("verify", backup).stdout
+        assert f"from position {at['c']}" in cli("verify", "--target", backup).stdout
     assert lines_in(tmp_path / "data" if reader == "restore" else backup) == "abcd"
 
 
@@ -221,7 +223,7 @@ def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
     assert (lines_in(tmp_path / "new"), lines_in(tmp_path / "old")) == ("abx", "abcd")
     assert lines_in(tmp_path / "new", at=at["a"]) == "a"
     assert before.items() <= files_in(backup).items()
-    cli("verify", backup)
+    cli("verify", "--target", backup)
 
     with connect(Journal, tmp_path / "old", backup=backup, history=ALL) as journal:
         append(journal, tmp_path / "old", "y")
@@ -285,7 +287,7 @@ main(sys.argv[1:])
 def test_a_killed_restore_leaves_nothing_that_starts(backup, at, letter, has_volume, tmp_path):
     data = tmp_path / "data"
     (data / "log" if has_volume else data).mkdir(parents=True)
-    words = ["restore", backup, "--data-dir", data, "--until", str(at[letter])]
+    words = ["restore", backup, "--target", data, "--until", str(at[letter])]
     done = subprocess.run([sys.executable, "-c", _KILLED, *words], check=False)
 
     assert done.returncode == -signal.SIGKILL
@@ -318,7 +320,7 @@ async def test_a_key_value_store_is_restored_twice(bump, tmp_path):
 
     async with node_in(data, backup) as node:
         assert (await node.revisions())[0] == revision + bump
-    dump = await asyncio.to_thread(cli, "dump", "--from", data)
+    dump = await asyncio.to_thread(cli, "dump", "--target", data)
     assert [json.loads(line)["key"] for line in dump.stdout.splitlines()] == ["day1", "day2"]
 
 

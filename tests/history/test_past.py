@@ -95,7 +95,7 @@ def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path):
     reach = f"reaches from position {since['position']} ({since['since']}) to position"
 
     for at in (1, 10**6, "1d ago", "2999-01-01"):
-        refusal = cli("restore", data, "--until", at, "--data-dir", tmp_path / "new", code=3)
+        refusal = cli("restore", data, "--until", at, "--target", tmp_path / "new", code=3)
         assert reach in refusal.output
         assert not (tmp_path / "new").exists()
         with pytest.raises(ConfigError, match="outside the retained history"):
@@ -121,13 +121,13 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
         shop.execute(Inventory.release, "order")
     before = files_in(data)
 
-    said = cli("restore", data, "--until", position, "--data-dir", new).output
+    said = cli("restore", data, "--until", position, "--target", new).output
 
     assert "1 x timer release" in said
     assert files_in(data) == before
-    cli("verify", new)
-    cli("restore", data, "--data-dir", new, code=4)
-    cli("restore", data, "--data-dir", data / "inside", code=3)
+    cli("verify", "--target", new)
+    cli("restore", data, "--target", new, code=4)
+    cli("restore", data, "--target", data / "inside", code=3)
     with (
         pytest.raises(ConfigError, match="machine Inventory"),
         closing(connect(SITE, new)) as wrong,
@@ -137,10 +137,10 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
         assert shop.execute(Inventory.add, "chair") == 4
         assert status(new)["backend"].endswith("sqlite")
 
-    other = "restore", data, "--until", position, "--data-dir", tmp_path / "other", "--cancel-timer"
+    other = "restore", data, "--until", position, "--target", tmp_path / "other", "--cancel-timer"
     assert "no timer '9'" in cli(*other, 9, code=3).output
     assert "no task or timer would run again" in cli(*other, 1).output
-    assert "timers cancel" in cli("history", "--from", tmp_path / "other").output
+    assert "timers cancel" in cli("history", "--target", tmp_path / "other").output
     with connect(Inventory, tmp_path / "other") as shop:
         assert shop.execute(Inventory.add, "chair") == 4
 
@@ -171,7 +171,7 @@ def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
     with connect(app, tmp_path / "data") as live:
         live.execute(app.order)
     last = json.loads(
-        cli("restore", tmp_path / "data", "--data-dir", tmp_path / "all", "--json").stdout
+        cli("restore", tmp_path / "data", "--target", tmp_path / "all", "--json").stdout
     )
 
     pending = [
@@ -181,7 +181,7 @@ def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
                 tmp_path / "data",
                 "--until",
                 at,
-                "--data-dir",
+                "--target",
                 tmp_path / str(at),
                 "--json",
             ).stdout
@@ -205,7 +205,7 @@ async def test_keys_and_values_are_restored_to_a_time_also_with_a_higher_revisio
     for name, more, revision in (("plain", [], 3), ("bumped", ["--bump-revision", 100], 103)):
         until = "2023-11-14 22:15 UTC"
         await asyncio.to_thread(
-            cli, "restore", data, "--until", until, "--data-dir", tmp_path / name, *more
+            cli, "restore", data, "--until", until, "--target", tmp_path / name, *more
         )
         async with NodeBuilder(config_of(tmp_path / name)).build() as node:
             assert len(await node.read(b"key")) == 1 << 20

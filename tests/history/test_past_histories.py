@@ -97,10 +97,10 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
         with connect(machine, config, readonly=True, at=position) as past:
             assert past.query(machine.show, SHOWN) == repr(sorted(expected.items()))
     for position, expected in random.sample([*states.items()], min(2 * EFFORT, len(states))):
-        cli("export", file := tmp_path / "copy.sqlite", "--from", config, "--at", position)
+        cli("export", file := tmp_path / "copy.sqlite", "--target", config, "--at", position)
         with closing(sqlite3.connect(file)) as copy:
             assert dict(copy.execute("SELECT key, age FROM users") if position else ()) == expected
-        cli("restore", config, "--until", position, "--data-dir", new := tmp_path / str(position))
+        cli("restore", config, "--until", position, "--target", new := tmp_path / str(position))
         with connect(machine, new) as restored:
             restored.execute(machine.do, "pass")
             assert restored.query(machine.show, SHOWN) == repr(sorted(expected.items()))

@@ -46,8 +46,8 @@ async def test_its_ranges_are_merged_with_new_ones_and_its_history_stays(tmp_pat
                 await until_async(lambda: not node.status().backup.lag_entries)
             await until_async(lambda: oldest not in layout.list_branches(target)[2].ranges)
             last = {"at": node.last_applied.index, "answer": await node.query(Members.everything)}
-    await asyncio.to_thread(cli, "verify", "./backup")
-    await asyncio.to_thread(cli, "restore", "./backup", "--data-dir", "restored")
+    await asyncio.to_thread(cli, "verify", "--target", "./backup")
+    await asyncio.to_thread(cli, "restore", "./backup", "--target", "restored")
 
     found = layout.list_branches(target)
     assert ([*found], found[2].merged[0].first) == ([1, 2], oldest)

@@ -35,12 +35,12 @@ def case(request, unpacked, tmp_path, monkeypatch):
     shutil.copytree(unpacked / request.param, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     if "backup" not in request.param:
-        cli("verify", "data")
+        cli("verify", "--target", "data")
         return request.param
 
     pytest.importorskip("dengine_sm_lmdb")
-    cli("verify", "backup.tar")
-    cli("restore", "backup.tar", "--data-dir", "data")
+    cli("verify", "--target", "backup.tar")
+    cli("restore", "backup.tar", "--target", "data")
     return request.param.replace("sqlite", "lmdb")  # a backup fits every backend
 
 

@@ -293,7 +293,8 @@ class History:
 
     async def plan(self, code: Code, source: Path) -> dict[str, Any]:
         """Return what `dengine-sm plan` says."""
-        words = ["plan", "--json", "--machine", f"{self.module(code).__name__}:Shop", str(source)]
+        words = ["plan", "--json", "--machine", f"{self.module(code).__name__}:Shop"]
+        words += ["--target", str(source)]
         for _ in range(50):  # workers may be handing the node over
             result = await cli_async(*words, code=None)
             if result.exit_code not in (_exit_codes.STORAGE, _exit_codes.REQUEST):

@@ -203,7 +203,7 @@ async def test_a_single_node_seeds_a_cluster(etcd, tmp_path):
     async with NodeBuilder(single).build() as node:
         await node.propose(encode_command(Put(b"key", b"value")))
     (config := tmp_path / "node.toml").write_text(config_to_toml(etcd.config(tmp_path)))
-    seed = "cluster", "seed", "--from", tmp_path / "single", "--config", config
+    seed = "cluster", "seed", tmp_path / "single", "--target", config
 
     await cli_async(*seed)
 

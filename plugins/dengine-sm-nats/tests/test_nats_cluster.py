@@ -19,6 +19,18 @@ from dengine_sm.files import DirectoryLock
 
 PROGRAM = [sys.executable, "-m", "dengine_sm.cli"]
 FAULT_RUNS = Path(__file__).parents[3] / "tests" / "cluster"
+CONFIG_OF_THE_FIRST_PREVIEW = """
+[node]
+name = "node-2"
+max_in_flight = 8192
+
+[state_machine]
+backend = "sqlite"
+validate = "preflight"
+
+[snapshot]
+every_seconds = "off"
+"""
 
 
 def dengine_sm(*arguments: str) -> str:
@@ -58,8 +70,10 @@ def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(
 def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path, port: int) -> None:
     (tmp_path / "servers").mkdir()
     (tmp_path / "servers" / "cluster-name").write_text("first")
+    (tmp_path / "node-2").mkdir()
+    (tmp_path / "node-2" / "node.toml").write_text(CONFIG_OF_THE_FIRST_PREVIEW)
     up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port), "--json"]
-    up += ["--nodes", "2", "--backend", "file", "--backend", "memory"]
+    up += ["--nodes", "2"]
 
     with subprocess.Popen(up, stdout=subprocess.PIPE, text=True) as cluster:
         try:
@@ -69,7 +83,7 @@ def test_cluster_up_keeps_the_first_layout_and_prints_json(tmp_path: Path, port:
 
     assert [one["event"] for one in events] == [*["server"] * 3, "node", "node", "ready"]
     backends = {one["name"]: one["backend"] for one in events[3:5]}
-    assert backends == {"node-1": "file", "node-2": "memory"}
+    assert backends == {"node-1": "file", "node-2": "sqlite"}
     assert (tmp_path / "servers/n0/jetstream/A/streams/dengine").is_dir()
     assert (tmp_path / "node-1/data/STATE").exists()
 

@@ -457,7 +457,7 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
     configs = [server.config(tmp_path, name) for name in ("a", "b")]
     (tmp_path / "a.toml").write_text(config_to_toml(configs[0]))
 
-    await cli_async("cluster", "seed", "--config", tmp_path / "a.toml", "--from", tmp_path / "old")
+    await cli_async("cluster", "seed", tmp_path / "old", "--target", tmp_path / "a.toml")
 
     async with AsyncExitStack() as stack:
         first, second = await start(stack, *(NodeBuilder(config).build() for config in configs))

@@ -327,15 +327,15 @@ async def test_a_published_snapshot_of_a_newer_format_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flag", ["--archive", "--from"])
-async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, flag):
+@pytest.mark.parametrize("is_directory", [False, True])
+async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, is_directory):
     origin = tmp_path / "dengine"
-    origin = origin if flag == "--from" else max(origin.glob("snapshots/*.dsnap"))
+    origin = origin if is_directory else max(origin.glob("snapshots/*.dsnap"))
 
     async def seed(stream):
         file = tmp_path / "node.toml"
         file.write_text(config_to_toml(old.config(tmp_path, stream=stream)))
-        arguments = ["seed", "--config", str(file), flag, str(origin), "--json"]
+        arguments = ["seed", str(origin), "--target", str(file), "--json"]
         return await asyncio.to_thread(CliRunner().invoke, cluster, arguments)
 
     assert "start a node to migrate it" in str((await seed("dengine")).exception)
@@ -344,11 +344,4 @@ async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, flag):
     async with old.node(tmp_path, stream="seeded") as node:
         await assert_whole(node, parts=2)
         term = node.status().last_applied.term
-    assert told == {"event": "seeded", "stream": "seeded", "term": term, "index": 20}
-
-
-def test_cluster_check_names_its_replacement():
-    result = CliRunner().invoke(cluster, ["check", "--config", "node.toml", "--copies"])
-
-    assert result.exit_code == 2
-    assert "use 'dengine-sm status'" in result.output
+    assert told == {"event": "seeded", "log": "nats", "term": term, "index": 20}

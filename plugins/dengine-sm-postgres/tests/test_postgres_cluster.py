@@ -151,7 +151,7 @@ async def test_a_backup_moves_data_between_all_logs(database, nats_options, tmp_
 
     for stage, log in enumerate(logs):
         config = config_of(tmp_path / str(stage), log)
-        given = "--config", tmp_path / f"{stage}.toml", *bump
+        given = "--target", tmp_path / f"{stage}.toml", *bump
         if log.engine != "embedded":
             refusal = (await cli_async("restore", backup, *given, code=3)).output
             await cli_async(*shlex.split(refusal.splitlines()[-1])[1:])
@@ -168,19 +168,19 @@ async def test_seeding_from_a_directory_keeps_what_is_newer_than_its_snapshot(da
         await node.take_snapshot()
         await use_keys(node, 0)
     config = config_of(tmp_path / "new", LogSection("postgres", database.options()))
-    seed = "cluster", "seed", "--from", tmp_path / "old", "--config"
+    seed = "cluster", "seed", tmp_path / "old", "--target"
 
     await cli_async(*seed, tmp_path / "new.toml", "--bump-revision", 1000)
 
     async with NodeBuilder(config).build() as node:
         await use_keys(node, 1)
-    await cli_async("backup", tmp_path / "old.tar", "--data-dir", tmp_path / "old")
-    await cli_async("restore", tmp_path / "old.tar", "--data-dir", tmp_path / "restored")
+    await cli_async("backup", tmp_path / "old.tar", "--target", tmp_path / "old")
+    await cli_async("restore", tmp_path / "old.tar", "--target", tmp_path / "restored")
     for name in ("old", "restored"):
         with pytest.raises(CommitLogError, match="start with an empty data directory"):
             await database.node(tmp_path, name).start()
     assert "is in use" in (await cli_async(*seed, tmp_path / "new.toml", code=4)).output
     refused = await cli_async(*seed, tmp_path / "old.toml", code=3)
     assert "names a data directory" in refused.output
-    backup = "backup", tmp_path / "backup.tar", "--data-dir", tmp_path / "new"
+    backup = "backup", tmp_path / "backup.tar", "--target", tmp_path / "new"
     assert ".toml file as --target" in (await cli_async(*backup, code=3)).output

@@ -203,7 +203,7 @@ def test_a_part_brings_a_converter_to_a_new_version(tmp_path):
     with connect(Site, tmp_path) as site:
         site.execute(Users.add, "ann")
 
-    plan = cli("plan", "--machine", f"{__file__}:NewSite", tmp_path, code=None)
+    plan = cli("plan", "--machine", f"{__file__}:NewSite", "--target", tmp_path, code=None)
     with connect(NewSite, tmp_path) as site:
         site.execute(Users.add, "bob")
 

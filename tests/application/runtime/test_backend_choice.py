@@ -140,7 +140,7 @@ async def test_offline_commands_keep_the_stored_backend(
     async with configured(machine, data_dir, backend="sqlite") as node:
         await node.execute(Inventory.add, "chair")
         name = node.status().backend
-    options = ["--data-dir", str(data_dir), *([] if by_entry_point else ["--machine", SHOP])]
+    options = ["--target", str(data_dir), *([] if by_entry_point else ["--machine", SHOP])]
 
     for words in (["backup", str(tmp_path / "backup.tar")], ["recover", "--from", "state"]):
         await cli_async(*words, *options)

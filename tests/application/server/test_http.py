@@ -645,8 +645,8 @@ async def test_dumps_a_node_and_its_backup_alike(tmp_path: Path) -> None:
 
         live = await shop.cli("dump")
         through_backup = await shop.cli("dump", "--machine", machine)
-        of_file = await shop.cli("dump", "--from", file, "--machine", machine)
-        without_class = await shop.cli("dump", "--from", file)
+        of_file = await shop.cli("dump", "--target", file, "--machine", machine)
+        without_class = await shop.cli("dump", "--target", file)
         some = await shop.cli("dump", "l")
 
     head, *lines = map(json.loads, live.stdout.splitlines())

@@ -169,7 +169,7 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
         second.execute(b"add 4")
         assert core_of(worker_state(second).node).role.history() == history
 
-    cli("restore", backup, "--data-dir", restored)
+    cli("restore", backup, "--target", restored)
 
     assert opened(Sum, restored, create=False).query(b"total") == b"7"
 

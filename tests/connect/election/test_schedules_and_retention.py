@@ -279,7 +279,7 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
     config.write_text(f"[node]\ndata_dir = '{tmp_path}/data'\n[history]\nmax_age_s = 60\n")
     file.write_text(f"from {jobs(MONTHLY).__name__} import Jobs")
 
-    result = cli("plan", "--machine", f"{file}:Jobs", config, code=None)
+    result = cli("plan", "--machine", f"{file}:Jobs", "--target", config, code=None)
 
     *lines, next_runs, verdict = result.output.splitlines()
     assert next_runs.startswith("  sweep: was ")

@@ -115,7 +115,7 @@ def test_reads_a_backup_and_follows_a_restored_directory(data, tmp_path, monkeyp
         assert reader.query(SITE.show, COUNT) == "2"
         service.close()
         shutil.rmtree(data)
-        cli("restore", "monday.tar", "--data-dir", data)
+        cli("restore", "monday.tar", "--target", data)
 
         assert reader.query(SITE.show, COUNT) == "1"
     assert connect(SITE, "monday.tar", readonly=True).query(SITE.show, COUNT) == "1"

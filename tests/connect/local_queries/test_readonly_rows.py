@@ -154,7 +154,7 @@ def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, rea
         assert read_caches == []
 
         shutil.rmtree(data)
-        cli("restore", tmp_path / "monday.tar", "--data-dir", data)
+        cli("restore", tmp_path / "monday.tar", "--target", data)
         assert count(reader) == 1001
 
 

@@ -197,15 +197,15 @@ def test_the_state_passes_through_every_place(machine, place, url, tmp_path, mon
     with nullcontext(url) if place == "lite" else location(place, tmp_path) as log:
         add_one(tmp_path / "first", backup=continuous)
         add_one(tmp_path / "replacement", backup=continuous)
-        cli("verify", backup)
-        cli("restore", backup, "--data-dir", tmp_path / "restored")
+        cli("verify", "--target", backup)
+        cli("restore", backup, "--target", tmp_path / "restored")
         add_one(tmp_path / "restored")
         cli("move", tmp_path / "restored", "--target", log, *code)
         add_one(log)
         add_one(log)
         cli("backup", tmp_path / "file", "--target", log, *code)
-        cli("verify", tmp_path / "file", *code)
-        cli("restore", tmp_path / "file", "--data-dir", tmp_path / "last")
+        cli("verify", "--target", tmp_path / "file", *code)
+        cli("restore", tmp_path / "file", "--target", tmp_path / "last")
         add_one(tmp_path / "last")
 
     assert sums == [1, 2, 3, 4, 5, 6]

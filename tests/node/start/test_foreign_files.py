@@ -75,7 +75,7 @@ def test_a_foreign_directory_is_left_alone(tmp_path: Path, names: list[str], com
     lay_out(tmp_path, dict.fromkeys(names, b"foreign"))
     before = everything(tmp_path)
 
-    done = cli(*command.split(), "--data-dir", tmp_path, code=None)
+    done = cli(*command.split(), "--target", tmp_path, code=None)
 
     assert "not a data directory" in done.output
     assert everything(tmp_path) == before
@@ -98,13 +98,13 @@ def test_log_and_snapshots_may_be_on_other_volumes(tmp_path: Path, is_restored: 
         (data / name).symlink_to(tmp_path / name)
     if is_restored:
         asyncio.run(fill(tmp_path / "first", rounds=1))
-        cli("backup", tmp_path / "backup", "--data-dir", tmp_path / "first")
+        cli("backup", tmp_path / "backup", "--target", tmp_path / "first")
         with pytest.raises(Exception, match="not a whole snapshot"):
             restore(io.BytesIO(b"damaged"), data)
-        cli("restore", tmp_path / "backup", "--data-dir", data)
+        cli("restore", tmp_path / "backup", "--target", data)
 
     asyncio.run(fill(data))
-    recovered = cli("recover", "--from", "log", "--data-dir", data)
+    recovered = cli("recover", "--from", "log", "--target", data)
 
     assert recovered.exit_code == _exit_codes.OK
     assert asyncio.run(count(data)) == 36 + 12 * is_restored
@@ -142,7 +142,7 @@ def test_commands_that_read_change_nothing(tmp_path: Path, backend: str) -> None
     (tmp_path / "LOCK").unlink()
     before = everything(tmp_path)
 
-    for command in ("backup - --data-dir", "recover --data-dir", "verify"):
+    for command in ("backup - --target", "recover --target", "verify --target"):
         cli(*command.split(), tmp_path, code=_exit_codes.OK)
 
         assert everything(tmp_path) == before, command
@@ -154,7 +154,7 @@ def test_root_recovers_for_the_owner_of_the_directory(tmp_path: Path) -> None:
     for path in everything(tmp_path):
         os.chown(path, 65534, 65534)
 
-    cli("recover", "--from", "log", "--data-dir", tmp_path)
+    cli("recover", "--from", "log", "--target", tmp_path)
 
     files = [*tmp_path.glob("log/*"), *tmp_path.glob("snapshots/*/*")]
     assert {path.stat().st_uid for path in files} == {65534}

@@ -71,7 +71,7 @@ async def test_a_replay_after_a_crash_names_both_versions_and_the_way_back(tmp_p
     assert await run(wallet(2), data) == [[7, "wallet/1"]]
 
     assert "1 to 2 were written under 'wallet/1', and are replayed by 'wallet/2'" in caplog.text
-    await printed("restore", data, "--until", 2, "--data-dir", back := tmp_path / "back")
+    await printed("restore", data, "--until", 2, "--target", back := tmp_path / "back")
     await run(wallet(1), back)
     assert await run(wallet(2), back) == [[5000, "wallet/1"], [7, "wallet/1"]]
 
@@ -104,7 +104,7 @@ async def test_the_next_start_finishes_an_interrupted_upgrade(tmp_path, survives
         assert node.status().snapshot.format == "wallet/2"
         await node.propose(b"7")
         assert await rows(node) == ROWS
-    history = await printed("history", "--from", tmp_path)
+    history = await printed("history", "--target", tmp_path)
     assert history.count("the version changes from 'wallet/1' to 'wallet/2'") == 1
 
 
@@ -177,7 +177,7 @@ async def test_a_version_that_release_0_4_has_changed_gets_only_its_snapshot(tmp
     async with node_of(wallet(2), tmp_path) as node:
         assert node.status().snapshot.format == "wallet/2"
         assert await rows(node) == ROWS
-    assert "the version changes" not in await printed("history", "--from", tmp_path)
+    assert "the version changes" not in await printed("history", "--target", tmp_path)
 
 
 async def test_the_backup_gets_the_snapshot_of_the_version_entry(tmp_path, caplog):
@@ -188,7 +188,7 @@ async def test_the_backup_gets_the_snapshot_of_the_version_entry(tmp_path, caplo
         await until_async(lambda: any(target.glob("snapshots/*/*2")))
         await node.propose(b"7")
 
-    await printed("restore", target, "--data-dir", tmp_path / "restored")
+    await printed("restore", target, "--target", tmp_path / "restored")
 
     assert await run(wallet(2, readable_formats=()), tmp_path / "restored") == ROWS
     assert "replayed" not in caplog.text

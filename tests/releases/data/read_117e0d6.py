@@ -98,7 +98,7 @@ async def note_of(case, node):
 
 def take_over(*arguments):
     shutil.rmtree("data", ignore_errors=True)
-    return cli("restore", "./backup", "--data-dir", "data", "--take-over", *arguments)
+    return cli("restore", "./backup", "--target", "data", "--take-over", *arguments)
 
 
 async def answer_of(case, where, **options):
@@ -126,19 +126,19 @@ async def require_closed(case, notes):
 
 
 async def require_branches(case, notes):
-    await cli("verify", "./backup")
-    await cli("verify", "./backup", "--branch", 1)
+    await cli("verify", "--target", "./backup")
+    await cli("verify", "--target", "./backup", "--branch", 1)
     if "machine" in case:  # a killed writer may not have shipped its last part
         await require_past(case, "./backup", *notes["parts"][: 2 if "killed" in case else 3])
-        await cli("restore", "./backup", "--branch", 1, "--data-dir", "abandoned")
+        await cli("restore", "./backup", "--branch", 1, "--target", "abandoned")
         await require_past(case, "./abandoned", notes["abandoned"])
 
 
 async def require_masked(source):
     """Without the application's code, and before any node could store the marks again."""
-    await cli("export", "export.sqlite", "--from", source)
-    history = "history", "--from", source, "--limit", 0, "--json"
-    texts = {"dump": await cli("dump", "--from", source)}
+    await cli("export", "export.sqlite", "--target", source)
+    history = "history", "--target", source, "--limit", 0, "--json"
+    texts = {"dump": await cli("dump", "--target", source)}
     texts["export"] = Path("export.sqlite").read_text("latin-1")
     texts["history"] = await cli(*history) + await cli(*history, "--field", "phrases")
     for name, text in texts.items():
@@ -150,10 +150,10 @@ async def reopened(case, url, goes_on):
     notes = json.loads(NOTES.read_text())
     with set_up(case, url):
         if "archive" in case:
-            await cli("verify", "archive.tar")
-            await cli("restore", "archive.tar", "--data-dir", "data")
+            await cli("verify", "--target", "archive.tar")
+            await cli("restore", "archive.tar", "--target", "data")
         if "stopped" in case or "movedout" in case:
-            await cli("verify", "data")
+            await cli("verify", "--target", "data")
         if "backup" in case and (goes_on or "killed" in case):
             await require_branches(case, notes)
         if case.endswith("backup"):
@@ -167,7 +167,7 @@ async def reopened(case, url, goes_on):
             yield node, clock
             last = await note_of(case, node)
         if "backup" in case and "killed" not in case:  # the new branch continues the stored ones
-            await cli("verify", "./backup", "--branch", 3)
+            await cli("verify", "--target", "./backup", "--branch", 3)
             if "machine" in case:
                 await require_past(case, "./backup", notes["parts"][0], last)
 

@@ -201,7 +201,7 @@ async def read_keys(case, node, notes):
         for call in commit["calls"]
     ]
     note = notes[3 if "purged" in case else 0]
-    lines = await cli("dump", "--from", "data", "--at", note["at"])
+    lines = await cli("dump", "--target", "data", "--at", note["at"])
     pairs = [(one["key"], one["value"]) for one in map(json.loads, lines.splitlines())]
     seen["past"] = "as it was" if [len(pairs), blog.digest(pairs)] == note["answer"] else "differs"
     return seen
@@ -216,10 +216,10 @@ async def report(case, extent, etcd_endpoint=None):
     backend = case.split("-")[1]
     if "backup" in case:
         backend = "lmdb"  # a backup is compatible with every backend
-        await cli("verify", "backup.tar")
-        await cli("restore", "backup.tar", "--data-dir", "data")
+        await cli("verify", "--target", "backup.tar")
+        await cli("restore", "backup.tar", "--target", "data")
     elif "stopped" in case and "etcd" not in case:
-        await cli("verify", "data")
+        await cli("verify", "--target", "data")
     clock = set_up(case, backend, READ_MS, etcd_endpoint)
     async with node_of(case, clock) as node:
         try:
