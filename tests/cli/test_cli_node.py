@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 from click.testing import Result
-from support.cli import cli, cli_json
+from support.cli import cli
 from support.polling import until, until_async
 
 from dengine_sm import ClientError
@@ -254,7 +254,7 @@ def test_a_running_node_is_backed_up(node: RunningNode, tmp_path: Path) -> None:
     node.call("delete", "f/2")
     lines = [
         *node.events("dump", "f/"),
-        *cli_json("dump", "f/", "--target", tmp_path / "live.tar"),
+        *map(json.loads, cli("dump", "f/", "--target", tmp_path / "live.tar").stdout.splitlines()),
     ]
 
     assert done.stdout.startswith(f"{tmp_path / 'live.tar'}: has everything up to entry ")

@@ -24,7 +24,7 @@ from support.variants import short_checks, usually
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
-UPGRADE_PAGES = ROOT / "docs/compatibility.md", ROOT / "docs/reference/older-releases.md"
+UPGRADE_PAGE = ROOT / "docs/upgrade.md"
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
 KEEPS_DATA = {ROOT / "docs/operate/history.md": {"data"}}
 """The guide's shell commands read that data."""
@@ -191,17 +191,17 @@ def test_the_manual_uses_the_standard_terms() -> None:
     assert found == []
 
 
-def test_only_the_upgrade_pages_name_earlier_releases() -> None:
+def test_only_the_upgrade_page_names_earlier_releases() -> None:
     """The benchmarks and the tables of figures name the versions that they have measured."""
-    upgrades = "".join(page.read_text() for page in UPGRADE_PAGES)
-    earlier = "|".join(re.findall(r"## From (0\S+)", upgrades))
+    _, *released = re.findall(r"(?m)^## (0\S+)", (ROOT / "CHANGELOG.md").read_text())
+    earlier = "|".join(map(re.escape, released))
     pages = [page for page in ROOT.glob("docs/**/*.md") if page.stem != "benchmarks"]
 
     found = {
         page for page in pages if re.search(rf"(?<!\*Release )\b({earlier})\b", prose_of(page))
     }
 
-    assert found == {*UPGRADE_PAGES}
+    assert found == {UPGRADE_PAGE}
 
 
 def exports_of(module_name: str) -> dict[str, object]:

@@ -1,4 +1,4 @@
-"""The remedies of `docs/compatibility.md` for timers whose parameter was renamed.
+"""The remedies of `docs/applications/deploy.md` for timers whose parameter was renamed.
 
 A shop books late fees by timers. Its first release passes cents, and the later ones pass euros.
 """
@@ -15,7 +15,7 @@ from support.cli import cli_async
 
 from dengine_sm import ManualClock
 
-PAGE = Path(__file__).parents[2] / "docs/compatibility.md"
+PAGE = Path(__file__).parents[2] / "docs/applications/deploy.md"
 DAY_S = timedelta(days=1).total_seconds()
 YEAR_2100_MS = 4_102_444_800_000
 """`plan` uses the real clock, on which no timer should be overdue."""

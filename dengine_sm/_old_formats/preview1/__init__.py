@@ -5,8 +5,7 @@
     snapshots/*.dsnap            `DSNP` version 1: a Zstandard tar archive with SHA-256, of
                                  `kv-portable/1` or an application's records
     state_machine/               the backend's files, which are not read
-    application.journal          of `ApplicationStateMachine`; it begins with
-                                 `dengine-sm application journal/1`
+    application.*                of an `ApplicationStateMachine`; see `application.py`
     dengine.STREAM.log           NATS subject, `nats-log/1`: `DSML`, CRC-32C, CBOR `[1, kind, ...]`
     STREAM-snapshots             NATS bucket, `nats-snapshots/1`: `.dsnap` files
     STREAM-snapshot-record       NATS bucket: CBOR `[1, stream id, archives]`
