@@ -34,11 +34,9 @@ import os
 import pkgutil
 import re
 import sys
-from collections.abc import Iterable
 from decimal import Decimal
-from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TextIO
 
 from dengine_sm._base.import_output import importing
 from dengine_sm._base.log_once import warn_once
@@ -172,8 +170,9 @@ def duration(
 def path(text: str) -> str:
     """Unquote a path, and expand `~` and `$NAME` in it.
 
-    If there is data at the path exactly as it is written, the path is returned unchanged. Earlier
-    releases created directories with such literal names, and a node must not start empty elsewhere.
+    If there is data at the path exactly as it is written, the path is returned unchanged. Stored
+    data may be in a directory literally named `~` or `$NAME`, and a node must not start empty
+    elsewhere.
     """
     if "\0" in text:
         raise ValueError(f"expected a path, observed {text!r:.80}")
@@ -238,34 +237,46 @@ def _is_host(name: str) -> bool:
     return name.isprintable()
 
 
-def decode(data: bytes) -> str:
-    """Decode UTF-8, UTF-16 or UTF-32, with or without a byte-order mark."""
-    try:
-        return data.decode(json.detect_encoding(data))
-    except UnicodeDecodeError as exc:
-        raise ValueError(
-            f"byte {exc.object[exc.start]:#04x} at offset {exc.start} is not valid "
-            f"{exc.encoding.upper()}; save the file as UTF-8"
-        ) from None
+def open_text(stream: BinaryIO) -> TextIO:
+    """Read a buffered, seekable stream as UTF-8, UTF-16 or UTF-32.
 
+    A byte-order mark is optional. Only a line feed ends a line, and line ends are not translated.
 
-def lines(stream: BinaryIO, limit: int = -1) -> Iterable[bytes]:
-    """Return the lines of a seekable stream in UTF-8, also if it is in UTF-16 or UTF-32.
-
-    The caller passes each line to `decode`, so that an invalid byte makes only its own line fail.
-    With a `limit`, longer lines come in pieces, as from `readline`.
+    Invalid bytes become lone surrogates, so that they spoil only their own line. The caller must
+    pass each line that it uses to `check_decoded`. Reading raises `UnicodeDecodeError` only if
+    UTF-16 or UTF-32 is cut off within a character, or if UTF-32 has a number beyond Unicode.
     """
     encoding = json.detect_encoding(stream.read(4))
     stream.seek(0)
-    if encoding.startswith("utf-8"):
-        return iter(partial(stream.readline, limit), b"")
-    return _transcoded(stream, encoding, limit)
+    errors = "surrogateescape" if encoding.startswith("utf-8") else "surrogatepass"
+    return io.TextIOWrapper(stream, encoding, errors, newline="\n")
 
 
-def _transcoded(stream: BinaryIO, encoding: str, limit: int) -> Iterable[bytes]:
-    with io.TextIOWrapper(stream, encoding, "surrogatepass", newline="\n") as text:
-        while line := text.readline(limit):
-            yield line.encode(errors="surrogatepass")
+def check_decoded(line: str, file_name: str = "the file") -> None:
+    """Raise ValueError if a line from `open_text` had invalid bytes."""
+    try:
+        line.encode()
+    except UnicodeEncodeError as exc:
+        problem = f"the bytes at column {exc.start + 1} cannot be decoded"
+        raise ValueError(f"{problem}; save {file_name} as UTF-8") from None
+
+
+def decode(data: bytes) -> str:
+    """Return the text of a whole file, as `open_text` reads it.
+
+    The ValueError for invalid bytes names their line. It quotes nothing, as the file may be secret.
+    """
+    lines: list[str] = []
+    try:
+        for line in open_text(io.BytesIO(data)):
+            check_decoded(line)
+            lines.append(line)
+    except UnicodeDecodeError as exc:
+        problem = f"{exc.reason} in {exc.encoding.upper()}; save the file as UTF-8"
+        raise ValueError(f"line {len(lines) + 1}: {problem}") from None
+    except ValueError as exc:
+        raise ValueError(f"line {len(lines) + 1}: {exc}") from None
+    return "".join(lines)
 
 
 def import_object(place: str) -> Any:

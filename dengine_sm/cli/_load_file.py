@@ -3,82 +3,47 @@
 from __future__ import annotations
 
 import gzip
+import io
 import json
-import re
 import zlib
-from array import array
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterator
 from contextlib import closing, suppress
-from itertools import chain, islice, pairwise
+from itertools import islice
 from pathlib import Path
-from typing import BinaryIO, cast
+from typing import Any, BinaryIO, cast
 
 import attrs
 import click
 
 from dengine_sm._base import inputs
-from dengine_sm.cli._load_json import JsonReader, MalformedError
+from dengine_sm.cli._load_line import command_of
 from dengine_sm.cli._output import open_with_progress, progress_bar
 from dengine_sm.errors import StorageError
 
-LineText = bytes | Iterator[bytes]
-"""The bytes of a line, or an iterator over the pieces of a long line.
-
-The iterator can be used only until the next line is read.
-"""
-
-_MAX_ARRAY_BYTES = 64 << 20
-"""The size limit of a JSON array, whose text is kept in memory."""
-_HEAD_LINES = 20
-"""How many non-blank lines are read to detect the format."""
-_PIECE_SIZE = 1 << 20
-"""How much of a line is read at once, since one line may be a whole export."""
+_MAX_LINE_CHARS = 120_000_000
+"""The limit of a line. A put of 18 MiB fits even if each of its bytes is escaped as `\\u0000`."""
+_MAX_ARRAY_CHARS = 70_000_000
+"""The limit of a JSON array, all of whose items are kept in memory."""
+_PIECE_CHARS = 1 << 16
 _GZIP = b"\x1f\x8b"
-_OF_APPLICATION = re.compile(rb'\s*{\s*"(machine|field)"\s*:')
-_OP = re.compile(rb'"op"\s*:')
-_OBJECT = re.compile(r"""{\s*(["']|$)""")
-_INNER_ARRAY = re.compile(r'\A(.*[^}\n]\n)*.*\[\n(?=.*"op"){.*},\n')
-"""Matches the start of a JSON array that has one put or delete on each line.
-
-It does not match if an earlier line ends with `}`, as a line of JSON does. If a matching file were
-read as lines, only the array's last item would load, because all others end with a comma.
-"""
 _IS_OF_APPLICATION = (
     "the file is the dump of an application, and load takes only keys and values. "
     "To copy an application, use backup and restore"
 )
-_HAS_TEXT_AROUND = "the file has text around its JSON array; remove that text"
-_IS_CSV = (
-    "the file looks like CSV, and load takes only JSON. Convert each row to a line such as "
+_ONLY_JSON = (
+    "Write each put or delete, also each row of a CSV file, as a line such as "
     '{"op": "put", "key": "a", "value": "1"}. To import into an application, use execute_many'
 )
 
 
 @attrs.frozen
-class _Items:
-    """The items of a JSON array, which are kept as text because parsed items can be far larger."""
-
-    text: str
-    delimiters: Sequence[int]
-    """The offsets of the opening bracket, and of the comma or bracket after each item."""
-
-    def __len__(self) -> int:
-        return len(self.delimiters) - 1
-
-    def line(self, index: int) -> LineText:
-        start = self.delimiters[index] + 1
-        end = self.delimiters[index + 1]
-        if end - start < _PIECE_SIZE:
-            return self.text[start:end].encode()
-        return map(str.encode, _slices(self.text, start, end))
-
-
-@attrs.frozen
 class LoadFile:
-    """A file of puts and deletes."""
+    """A file of puts and deletes. Its *entries* are the texts of its lines, or its parsed items."""
 
     path: Path
-    items: _Items | None = None
+    name: str
+    """What messages call the file. For a pipe, `path` is only a temporary copy."""
+    items: list[object] | None = None
     """The items of a JSON array, or None for a file of lines."""
 
     @property
@@ -86,8 +51,8 @@ class LoadFile:
         """The word that messages use for one put or delete of the file: "line" or "item"."""
         return "line" if self.items is None else "item"
 
-    def read(self, done: int, until: int | None) -> Iterator[tuple[int, LineText]]:
-        """Yield the lines or items with their numbers, and show the progress.
+    def read(self, done: int, until: int | None) -> Iterator[tuple[int, Any]]:
+        """Yield the entries with their numbers, and show the progress.
 
         The first `done` are skipped, and the last has the number `until`, if that is given.
         """
@@ -98,165 +63,131 @@ class LoadFile:
         indexes = range(len(self.items))[done:until]
         with progress_bar("loading", len(indexes), counts_bytes=False) as advance:
             for index in indexes:
-                yield index + 1, self.items.line(index)
+                yield index + 1, self.items[index]
                 advance(1)
 
+    def command(self, entry: Any) -> bytes:
+        """Return the encoded command of an entry, or empty bytes for a blank line.
 
-def examine(path: Path) -> LoadFile:
+        Raises:
+            ValueError, ConfigError, RecursionError: the entry is not a valid put or delete.
+        """
+        if self.items is not None:
+            return command_of(entry)
+
+        inputs.check_decoded(entry, self.name)
+        text = _stripped(entry)
+        return command_of(_parse_object(text)) if text else b""
+
+
+def examine(path: Path, name: str) -> LoadFile:
     """Find out the format of a file; raise `click.UsageError` if `load` cannot take the file."""
-    head: list[str] = []
-    # Ignore a read error here. In a file of lines, the load itself reports the error, after it has
-    # loaded the lines before the damage.
+    items = _array_in(path, name)
+    if items is None:
+        first = _first_object(path)
+    else:
+        first = items[0] if items and isinstance(items[0], dict) else {}
+
+    if next(iter(first), None) in ("machine", "field") and "op" not in first:
+        raise click.UsageError(_IS_OF_APPLICATION)
+    return LoadFile(path, name, items)
+
+
+def _array_in(path: Path, name: str) -> list[object] | None:
+    """Return the items of a JSON array, or None for a file of lines."""
+    start = ""
+    # Ignore a read error here and in `_first_object`, because the load itself reports it.
     with suppress(StorageError), closing(_texts(path)) as texts:
-        head.extend(islice(texts, _HEAD_LINES))
+        start = next(texts, (0, ""))[1].lstrip()[:_PIECE_CHARS]
+    if not start.startswith("["):
+        return None
 
-    file = LoadFile(path, _array_in(path, head) if head and head[0][0] == "[" else None)
-    with suppress(StorageError):
-        if any(_is_of_application(text) for _, text in file.read(0, 1)):
-            raise click.UsageError(_IS_OF_APPLICATION)
-
-        if file.items is None and _INNER_ARRAY.search("\n".join(head)):
-            lines = (text for text in _texts(path) if text[0] + text[-1] == "{}")
-            # Of the array's items, only the last looks like a line of JSON. A second such line
-            # means that this is a file of lines after all.
-            if len([*islice(lines, 2)]) < 2:
-                raise click.UsageError(_HAS_TEXT_AROUND)
-
-        may_be_csv = file.items is None and any(re.search("[,;\t|]", text) for text in head)
-        if may_be_csv and not any(map(_OBJECT.match, _texts(path))):
-            has_array = any(re.match(r"\[\s*{", text) for text in head)
-            raise click.UsageError(_HAS_TEXT_AROUND if has_array else _IS_CSV)
-
-    return file
-
-
-def _is_of_application(text: LineText) -> bool:
-    """Tell whether a line begins like a line of an application's dump, and has no field `op`."""
-    pieces = iter([text]) if isinstance(text, bytes) else text
-    first = next(pieces)
-    if not _OF_APPLICATION.match(first):
-        return False
-
-    neighbours = pairwise(chain([b"", first], pieces))
-    return not any(_OP.search(before + piece) for before, piece in neighbours)
-
-
-def _array_in(path: Path, head: list[str]) -> _Items | None:
-    """Return the items of a file that begins with `[`, or None if it is a file of lines."""
     try:
-        return _parse_array(path)
+        return cast("list[object]", json.loads(_read_array(path)))
     except (ValueError, RecursionError, StorageError) as exc:
-        # Lines of JSON may follow a stray line, such as `[INFO] exporting`. The file is still an
-        # array if its first line opens one without closing it, and a line of `head` begins or ends
-        # with a comma.
-        opens_array = re.fullmatch(r"\[\s*({.*)?", head[0]) and not head[0].endswith("]")
-        is_multiline_array = opens_array and any("," in (text[0], text[-1]) for text in head)
-        if not is_multiline_array and any(map(_may_be_one_object, _texts(path))):
-            return None
+        if start[1:].lstrip()[:1] not in ("", "{"):
+            return None  # The first line is a stray one, such as `[INFO] exporting`.
         if isinstance(exc, StorageError):
             raise
-        raise click.UsageError(f"the file cannot be loaded as a JSON array: {exc}") from None
+        raise click.UsageError(f"{name} cannot be loaded as a JSON array: {exc}") from None
 
 
-def _may_be_one_object(text: str) -> bool:
-    """Tell whether a line looks like a JSON object, and not like several items of an array."""
-    if text[0] + text[-1] != "{}":
-        return False
-    with suppress(ValueError, RecursionError):
-        _, end = json.JSONDecoder().raw_decode(text)
-        return not text[end:].lstrip().startswith(",")
-    return True
+def _read_array(path: Path) -> str:
+    text = io.StringIO()
+    with closing(_lines(path)) as lines:
+        for number, line in lines:
+            if text.tell() + len(line) > _MAX_ARRAY_CHARS:
+                advice = "Convert it to lines with jq -c '.[]'"
+                raise ValueError(f"it is longer than {_MAX_ARRAY_CHARS:,} characters. {advice}")
+            try:
+                inputs.check_decoded(line)
+            except ValueError as exc:
+                raise ValueError(f"line {number}: {exc}") from None
+            text.write(line)
+    return text.getvalue()
 
 
-def _parse_array(path: Path) -> _Items:
-    text = inputs.decode(_read_array(path))
-    reader = JsonReader(_slices(text, 0, len(text)))
-    reader.peek()
-    delimiters = array("I", [reader.offset])
+def _first_object(path: Path) -> dict[str, object]:
+    """Return the first line that is a JSON object; refuse a file that has only other text."""
+    problem = ""
+    with suppress(StorageError), closing(_texts(path)) as texts:
+        for number, text in texts:
+            try:
+                return _parse_object(text)
+            except (ValueError, RecursionError) as exc:
+                problem = problem or f"line {number}: {exc}"
 
+        if problem:
+            raise click.UsageError(f"no line can be loaded; {problem}. {_ONLY_JSON}")
+    return {}
+
+
+def _parse_object(text: str) -> dict[str, object]:
+    if len(text) > _MAX_LINE_CHARS:
+        raise ValueError(f"it is longer than {_MAX_LINE_CHARS:,} characters")
     try:
-        for _ in reader.items():
-            reader.skip_value()
-            reader.peek()
-            delimiters.append(reader.offset)
-        reader.expect_end()
-    except MalformedError as exc:
-        raise json.JSONDecodeError(str(exc), text, exc.offset) from None
-    return _Items(text, delimiters)
+        value = json.loads(text)
+    except json.JSONDecodeError as exc:
+        raise ValueError(f"expected a JSON object: {exc.msg}, column {exc.colno}") from None
+    if not isinstance(value, dict):
+        raise ValueError(f"expected a JSON object, observed {text[:80]!r}")
+    return value
 
 
-def _slices(text: str, start: int, end: int) -> Iterator[str]:
-    for offset in range(start, end, _PIECE_SIZE):
-        yield text[offset : min(offset + _PIECE_SIZE, end)]
+def _texts(path: Path) -> Generator[tuple[int, str], None, None]:
+    """Yield the stripped lines that are not blank, with their numbers."""
+    with closing(_lines(path)) as lines:
+        for number, line in lines:
+            if text := _stripped(line):
+                yield number, text
 
 
-def _read_array(path: Path) -> bytes:
-    data = bytearray()
-    with closing(_read_pieces(path)) as pieces:
-        for _, text in pieces:
-            if len(data) + len(text) > _MAX_ARRAY_BYTES:
-                advice = "Convert it to lines, which have no limit, with jq -c '.[]'"
-                raise ValueError(f"it is larger than {_MAX_ARRAY_BYTES >> 20} MiB. {advice}")
-            data += text
-    return bytes(data)
+def _stripped(line: str) -> str:
+    """Remove the spaces around a line, and the byte-order mark that joined files have within.
 
-
-def _texts(path: Path) -> Generator[str, None, None]:
-    """Yield the lines that are not blank, without the spaces around them.
-
-    The middle of a long line is left out, because its start and end suffice to detect the format.
+    A line past the limit is left as it is, so that it stays past the limit.
     """
-    start = end = ""
-    for _, piece in _read_pieces(path):
-        text = piece.decode("utf-8-sig", "replace")
-        if not start:
-            start = text.lstrip()
-        elif text.strip():
-            end = text
-        if start and piece.endswith(b"\n"):
-            yield (start + end).rstrip()
-            start = end = ""
-
-    if start:
-        yield (start + end).rstrip()
+    return line if len(line) > _MAX_LINE_CHARS else inputs.one_line(line).strip()
 
 
-def _lines(path: Path) -> Generator[tuple[int, LineText], None, None]:
-    """Yield a file's lines with their numbers; a long line is an iterator over its pieces."""
-    with closing(_read_pieces(path)) as pieces:
-        for number, first in pieces:
-            if len(first) < _PIECE_SIZE or first.endswith(b"\n"):
-                yield number, first
-                continue
+def _lines(path: Path) -> Generator[tuple[int, str], None, None]:
+    """Yield a file's lines with their numbers, and show the progress.
 
-            rest = _rest_of_line(pieces)
-            yield number, chain([first], rest)
-            for _ in rest:  # the caller has skipped or refused the line
-                pass
-
-
-def _rest_of_line(pieces: Iterator[tuple[int, bytes]]) -> Iterator[bytes]:
-    for _, piece in pieces:
-        yield piece
-        if piece.endswith(b"\n"):
-            return
-
-
-def _read_pieces(file: Path) -> Generator[tuple[int, bytes], None, None]:
-    """Yield a file in pieces, each with the number of its line, and show the progress.
-
-    A piece is a whole line, or a part of a long line. A gzip file is decompressed.
+    A line past the limit is cut off one character after it. A gzip file is decompressed.
     """
-    number = 0
+    done = 0
     try:
-        with open_with_progress(file) as raw:
+        with open_with_progress(path) as raw:
             is_packed = raw.read(2) == _GZIP
             raw.seek(0)
             stream = cast("BinaryIO", gzip.GzipFile(fileobj=raw)) if is_packed else raw
-            for text in inputs.lines(stream, _PIECE_SIZE):
-                yield number + 1, text
-                if text.endswith(b"\n"):
-                    number += 1
+
+            with inputs.open_text(stream) as text:
+                while line := text.readline(_MAX_LINE_CHARS + 1):
+                    yield done + 1, line
+                    while line and not line.endswith("\n"):  # skip what was cut off
+                        line = text.readline(_PIECE_CHARS)
+                    done += 1
     except (OSError, EOFError, UnicodeError, zlib.error) as exc:
-        problem = f"{file}: cannot be read after line {number}: {exc}"
-        raise StorageError(problem, path=file) from exc
+        problem = f"{path}: cannot be read after line {done}: {exc}"
+        raise StorageError(problem, path=path) from exc

@@ -100,6 +100,13 @@ def test_data_under_a_literal_name_stays_in_use(typed: str) -> None:
     assert of_variable("NODE__DATA_DIR", typed).node.data_dir == Path(typed)
 
 
+def test_a_file_with_invalid_bytes_is_refused_with_their_line() -> None:
+    Path("node.toml").write_text('[node]\nname = "Köln"\n', "cp1252")
+
+    with pytest.raises(ConfigError, match=r"^node\.toml: .* line 2: the bytes at column 10 "):
+        load_config("node.toml")
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 def test_a_configuration_is_read_from_standard_input(encoding: str) -> None:
     text = '[node]\r\nname = "Köln"\r\n'.encode(encoding)
@@ -193,8 +200,9 @@ def test_load_refuses_single_lines_and_splits_batches(shell: Shell) -> None:
     loaded = call(shell, "load", "-", stdin=text.encode("cp1252"))
 
     assert loaded.stdout == "6 lines done, 3 of them refused\n"
-    for cause in ("line 2: 50", "line 5: a put needs a value", "line 6: byte 0xf6"):
+    for cause in ("line 2: 50", "line 5: a put needs a value", "line 6: the bytes at column"):
         assert cause in loaded.stderr
+    assert "cannot be decoded; save the input as UTF-8" in loaded.stderr
     assert call(shell, "scan", "s/").stdout.split()[::2] == ["s/a", "s/c", "s/d"]
 
 

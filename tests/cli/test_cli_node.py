@@ -203,16 +203,15 @@ def test_a_json_array_is_loaded_and_resumed_by_items(
 @pytest.mark.parametrize(
     ("text", "code", "message"),
     [
-        ("key,value\na,1\nb,2\n", 2, "looks like CSV"),
-        ("\ufeffTitle\n\nkey;value\r\na;1\r\n", 2, "looks like CSV"),
-        ("{3F25-04E0},1\n", 2, "looks like CSV"),
-        ('{"items": [\nPUT,\nPUT\n]}', 2, "text around its JSON array"),
-        ("// exported\n[\nPUT,\nPUT\n]", 2, "text around its JSON array"),
+        ("key,value\na,1\nb,2\n", 2, "each row of a CSV file"),
+        ("\ufeffTitle\n\nkey;value\r\na;1\r\n", 2, "each row of a CSV file"),
+        ("{3F25-04E0},1\n", 2, "each row of a CSV file"),
         ("[\nPUT,\nPUT\n", 2, "JSON array: Expecting ',' delimiter: line 4"),
-        ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is larger than"),
-        ("// exported\n[PUT, PUT]\n", 2, "text around its JSON array"),
+        ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is longer than 1,000 characters"),
+        ("// exported\n[PUT, PUT]\n", 2, "no line can be loaded; line 1: "),
         ('[{"field": "orders", "key": 1}]', 2, "dump of an application"),
-        *((f"{stray}\nPUT\n", 1, "line 1: ") for stray in ("key,value", "[INFO] a,", "[1]", "[")),
+        ('{"machine": "Shop", "version": 1}\nPUT', 2, "dump of an application"),
+        *((f"{stray}\nPUT\n", 1, "line 1: ") for stray in ("key,value", "[INFO] a,", "[1]")),
     ],
 )
 def test_another_format_is_refused_as_a_whole_and_a_stray_line_alone(
@@ -223,7 +222,7 @@ def test_another_format_is_refused_as_a_whole_and_a_stray_line_alone(
     code: int,
     message: str,
 ) -> None:
-    monkeypatch.setattr("dengine_sm.cli._load_file._MAX_ARRAY_BYTES", 1000)
+    monkeypatch.setattr("dengine_sm.cli._load_file._MAX_ARRAY_CHARS", 1000)
     put = json.dumps({"op": "put", "key": (key := f"format/{os.urandom(8).hex()}"), "value": ""})
     (tmp_path / "file").write_bytes(text.replace("PUT", put).encode())
 
@@ -309,7 +308,7 @@ def test_only_the_node_limits_the_key_of_a_delete(node: RunningNode, tmp_path: P
         events = generous.events("load", file, "--json")
 
     assert events[-1] == {"event": "done", "lines": 1, "sent": 1, "refused": 0}
-    assert f"{25 << 20} bytes do not fit into a request" in node.call("load", file).stderr
+    assert "bytes exceed the node's max_request_bytes" in node.call("load", file).stderr
 
 
 @pytest.mark.slow

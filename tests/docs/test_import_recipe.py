@@ -98,7 +98,7 @@ def test_a_file_that_cannot_be_read_stops_the_import(books, file):
         ("id,customer,day,amount,note\n1,Ann,2030-01-31,12,50\n", csv.Error, "names only"),
         (f"day,{HEADER}", csv.Error, "a first row"),
         (f'{HEADER}1,"Ann,2030-01-31,5\n2,Ben,2030-01-31,5\n', csv.Error, "line 2: "),
-        (f"{HEADER}1,Zoë,2030-01-31,5\n", UnicodeError, "utf-8"),
+        (f"{HEADER}1,Zoë,2030-01-31,5\n", UnicodeError, "line 2 is not valid utf-8"),
     ]:
         file.write_text(text, "cp1252")
         with pytest.raises(error, match=message):

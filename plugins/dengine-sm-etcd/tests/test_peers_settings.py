@@ -87,11 +87,26 @@ def test_a_wrong_url_is_refused(url, message):
     assert LINE not in str(caught.value)
 
 
-@pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["ascii", "utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
 def test_a_secret_gives_the_ca_of_its_format_however_it_was_saved(encoding, tmp_path):
     (file := tmp_path / "secret").write_text(f"\r\n {LINE.upper()} \r\n", encoding)
 
     assert read_secret(file).authorities == (FINGERPRINT,)
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        (f"{LINE}\n\xa0".encode("cp1252"), "the bytes at column 1 cannot be decoded"),
+        (f"{LINE}\n{LINE}".encode("utf-16")[:-1], "truncated data in UTF-16-LE"),
+    ],
+    ids=["cp1252", "cut"],
+)
+def test_an_undecodable_secret_is_refused_with_its_line(content, problem, tmp_path):
+    (file := tmp_path / "secret").write_bytes(content)
+
+    with pytest.raises(ConfigError, match=re.escape(f"{file}; line 2: {problem}; save")):
+        read_secret(file)
 
 
 @pytest.mark.parametrize("text", ["", "hunter2", LINE[1:], "01" * 32, f"{LINE}\n" * 100], ids=len)

@@ -8,7 +8,6 @@ key. A process trusts the CAs of all lines, and signs a new certificate for itse
 
 from __future__ import annotations
 
-import codecs
 import hashlib
 import hmac
 import os
@@ -25,7 +24,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from dengine_sm.errors import ConfigError
-from dengine_sm.plugin_support import install_command
+from dengine_sm.plugin_support import decode, install_command
 
 try:
     from cryptography import x509
@@ -130,9 +129,14 @@ def read_secret(path: Path | None) -> Secret:
     except OSError as exc:
         raise ConfigError(f"secret_file: cannot read {path}: {exc.strerror}") from None
 
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    lines = content.decode("utf-16" if is_wide else "utf-8-sig", "replace").lower().split()
-    if not lines or len(content) > _MOST_BYTES or not all(map(_is_random, lines)):
+    try:
+        lines = decode(content).lower().split() if len(content) <= _MOST_BYTES else []
+    except ValueError as exc:
+        raise ConfigError(
+            f"secret_file: expected lines of 64 random hex digits in {path}; {exc}"
+        ) from None
+
+    if not lines or not all(map(_is_random, lines)):
         raise ConfigError(
             f"secret_file: expected a few lines of 64 random hex digits in {path}, as 'dengine-sm "
             "peers init' writes. A password will not do: a certificate lets anyone test guesses"
