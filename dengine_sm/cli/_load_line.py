@@ -34,7 +34,9 @@ def command_of(fields: object) -> bytes:
     Raises:
         ValueError, ConfigError, RecursionError: the value is not a valid put or delete.
     """
-    if isinstance(fields, dict) and len(fields) > _MAX_NAMES:
+    if not isinstance(fields, dict):
+        raise ValueError(f"expected a JSON object, observed {fields!r:.80}")
+    if len(fields) > _MAX_NAMES:
         raise ValueError(f"expected a put or delete, observed an object with {len(fields)} names")
     line = structure(_Line, fields, where="")
 
