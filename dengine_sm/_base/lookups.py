@@ -15,7 +15,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -97,27 +97,6 @@ async def addresses_of(host: str) -> list[str]:
     if lookup is None or not lookup.is_current:
         lookup = _latest[host] = _Lookup(host)
     return await asyncio.wrap_future(lookup.answer)
-
-
-async def connect(host: str, attempt: Callable[[str], Awaitable[T]]) -> T:
-    """Call `attempt` with each IP address of a host in turn, and return its first result.
-
-    The next address is tried only after an attempt has failed, so an address that drops packets
-    keeps the later ones from being tried. `race` avoids that. This function remains for the plugins
-    of release 0.13.0, whose attempts must not overlap.
-
-    Raises:
-        OSError: the lookup, TLS or the last attempt has failed.
-    """
-    *others, last = await addresses_of(host)
-    for ip in others:
-        try:
-            return await attempt(ip)
-        except ssl.SSLError:  # the server was reached, and the next address would hide the cause
-            raise
-        except OSError:
-            continue
-    return await attempt(last)
 
 
 async def race(

@@ -18,7 +18,6 @@ from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm._base import lookups
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection
-from dengine_sm.plugin_support import lookups as released
 from dengine_sm.rpc import Channel, NotSentError, RpcError, Server, _client
 from dengine_sm.server import NodeServer
 
@@ -261,21 +260,3 @@ async def test_an_eager_attempt_may_fail_without_waiting(monkeypatch):
         assert await lookups.race(name, attempt) == SOUND
     finally:
         loop.set_task_factory(None)
-
-
-async def test_the_attempts_of_a_released_plugin_do_not_overlap(monkeypatch):
-    monkeypatch.setattr(lookups, "_HEAD_START_S", 0)
-    name = name_for(monkeypatch, OTHER, SOUND)
-    events = []
-
-    async def attempt(ip):
-        events.append(ip)
-        for _ in range(20):
-            await asyncio.sleep(0)
-        events.append(ip)
-        if ip == OTHER:
-            raise ConnectionRefusedError
-        return ip
-
-    assert await released.connect(name, attempt) == SOUND
-    assert events == [OTHER, OTHER, SOUND, SOUND]
