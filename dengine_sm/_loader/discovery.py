@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from importlib.metadata import EntryPoint, distributions
 
@@ -31,13 +31,6 @@ from dengine_sm._loader.entry_points import (
     taking_scheme,
 )
 from dengine_sm._loader.hooks import GROUP, BackupBackend, LogBackend
-from dengine_sm._loader.peers_precedence import (
-    PEERS,
-    is_for_a_rival_backup,
-    points_in_force,
-    reserved_names,
-    with_peers_scheme,
-)
 from dengine_sm.errors import (
     BackendConflictError,
     BackendNotFoundError,
@@ -56,6 +49,8 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
     BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
 }
 """The plugin of this project for each scheme, so that an error can say what to install."""
+_PEERS = "peers"
+"""The name and the scheme of the etcd plugin's second log, and the extra that it needs."""
 
 
 def installed(kind: type[Plug]) -> list[Installed]:
@@ -63,11 +58,7 @@ def installed(kind: type[Plug]) -> list[Installed]:
 
     A plugin that does not load is listed with its error.
     """
-    return list_plugs(kind, points_in_force(kind), reserved_names)
-
-
-def _load(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
-    return load_plugs(point, kind, reserved_names)
+    return list_plugs(kind, installed_entry_points(GROUP))
 
 
 # Finding a plug by its name
@@ -82,7 +73,7 @@ def find(kind: type[Plug], name: str) -> Plug:
     points = _points_named(kind, name)
     _refuse_conflict(name, [distribution_of(point) for point in points])
 
-    plugs = _load_named(points, kind, name) if points else _without_entry_point(kind, name)
+    plugs = [plug for point in points or implied_points(name) for plug in load_plugs(point, kind)]
     if not plugs:
         raise _not_found(kind, name, points)
     return plugs[0]
@@ -90,8 +81,7 @@ def find(kind: type[Plug], name: str) -> Plug:
 
 def _points_named(kind: type[Plug], name: str) -> list[EntryPoint]:
     """Return the entry points that compete for a name; more than one is a conflict."""
-    candidates = points_in_force(kind) if name == PEERS else installed_entry_points(GROUP)
-    points = [point for point in candidates if point.name == name]
+    points = [point for point in installed_entry_points(GROUP) if point.name == name]
     if len(points) <= 1:
         return points
 
@@ -101,7 +91,7 @@ def _points_named(kind: type[Plug], name: str) -> list[EntryPoint]:
 
 def _has_only_other_kinds(point: EntryPoint, kind: type[Plug]) -> bool:
     with suppress(PluginError):
-        return not _load(point, kind) and any(_load(point, other) for other in HOOKS)
+        return not load_plugs(point, kind) and any(load_plugs(point, other) for other in HOOKS)
     return False
 
 
@@ -109,24 +99,6 @@ def _refuse_conflict(name: str, owners: list[str]) -> None:
     if len(owners) > 1:
         text = f"{name!r} is registered by {' and '.join(sorted(owners))}; uninstall one"
         raise BackendConflictError(text, name=name, distributions=sorted(owners))
-
-
-def _load_named(points: Iterable[EntryPoint], kind: type[Plug], name: str) -> list[Plug]:
-    return [plug for point in points for plug in _load(point, kind) if plug.name == name]
-
-
-def _without_entry_point(kind: type[Plug], name: str) -> list[Plug]:
-    """Find a registered object, such as a `Backend`, whose name no entry point has.
-
-    This imports all plugins. If none registers the name, it tries the module `dengine_sm_NAME`.
-    """
-    # A backend that was written for contract version 1 needs no entry point of its own.
-    by_owner: dict[str, Plug] = {
-        item.distribution: item.plug for item in installed(kind) if item.name == name and item.plug
-    }
-    _refuse_conflict(name, [*by_owner])
-
-    return list(by_owner.values()) or _load_named(implied_points(name), kind, name)
 
 
 def installed_spelling(kind: type[Plug], name: str) -> str:
@@ -138,8 +110,7 @@ def installed_spelling(kind: type[Plug], name: str) -> str:
     if name.lower() not in map(str.lower, other_names):
         return name
 
-    # The names of the entry points are not enough. An entry point may register another kind of
-    # plug, and a backend for contract version 1 may have no entry point.
+    # The names of the entry points are not enough, because one may register another kind of plug.
     similar = {item.name for item in installed(kind) if item.name.lower() == name.lower()}
     return similar.pop() if len(similar) == 1 else name
 
@@ -154,7 +125,7 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
         ConfigError: two plugins take the scheme.
         PluginError: no plugin takes the scheme, or the plugin of that name does not load.
     """
-    plugs = with_peers_scheme(kind, find) if scheme == PEERS else _with_scheme(kind, scheme)
+    plugs = _with_scheme(kind, scheme)
     if not plugs:
         raise _scheme_not_found(kind, scheme)
 
@@ -166,21 +137,20 @@ def find_by_scheme(kind: type[UrlPlug], scheme: str) -> UrlPlug:
 
 def _with_scheme(kind: type[UrlPlug], scheme: str) -> list[UrlPlug]:
     # The plugin is usually named after its scheme, and then no other plugin has to be imported.
+    likely_name = _PEERS if scheme == _PEERS else BUNDLED_SCHEMES[kind].get(scheme, scheme)
     with suppress(BackendNotFoundError):
-        likely_plug = find(kind, BUNDLED_SCHEMES[kind].get(scheme, scheme))
+        likely_plug = find(kind, likely_name)
         if scheme in likely_plug.schemes:
             return [likely_plug]
 
     return taking_scheme(scheme, installed(kind))
 
 
-def is_backup_url(scheme: str, url: str) -> bool:
-    """Tell whether a URL names a backup target rather than a commit log."""
+def is_backup_scheme(scheme: str) -> bool:
+    """Tell whether the URLs of a scheme name backup targets rather than commit logs."""
     if scheme in BUNDLED_SCHEMES[BackupBackend]:
         return True
-
-    may_be_backup = scheme == PEERS and is_for_a_rival_backup(url)
-    if scheme in BUNDLED_SCHEMES[LogBackend] and not may_be_backup:
+    if scheme in BUNDLED_SCHEMES[LogBackend]:
         return False  # no plugin has to be imported
 
     return bool(taking_scheme(scheme, installed(BackupBackend)))
@@ -202,7 +172,9 @@ def _hint_for_installed(kind: type[Plug], name: str, points: Sequence[EntryPoint
 
     The hint says what the plugin registers instead, or which hook it lacks.
     """
-    nouns = [hook.noun for other, hook in HOOKS.items() for point in points if _load(point, other)]
+    nouns = [
+        hook.noun for other, hook in HOOKS.items() for point in points if load_plugs(point, other)
+    ]
     if nouns:
         return f". {name!r} is a {' and a '.join(nouns)}"
 
@@ -235,7 +207,7 @@ def _scheme_not_found(kind: type[UrlPlug], scheme: str) -> PluginError:
     text = f"no installed {_short_noun(kind)} takes {scheme}:// (installed: {known or 'none'})"
 
     if plugin := BUNDLED_SCHEMES[kind].get(scheme):
-        command = install_command(plugin=plugin, extra=PEERS if scheme == PEERS else "")
+        command = install_command(plugin=plugin, extra=_PEERS if scheme == _PEERS else "")
         text += f". Install dengine-sm-{plugin} with: {command}"
     else:
         text += _hint_on_metadata()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 from importlib.metadata import EntryPoint
@@ -19,7 +19,11 @@ import pluggy
 
 from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.import_output import importing
-from dengine_sm._base.installation import BUILT_IN_MODULE, distribution_label
+from dengine_sm._base.installation import (
+    BUILT_IN_MODULE,
+    distribution_label,
+    installed_entry_points,
+)
 from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._base.version import VERSION
@@ -35,11 +39,6 @@ Plug = TypeVar("Plug", Backend, LogBackend, BackupBackend, CliCommand)
 """A *plug* is an object that a plugin registers, and its class is its *kind*."""
 UrlPlug = TypeVar("UrlPlug", LogBackend, BackupBackend)
 """A plug that a URL can select."""
-_ReservedNames = Callable[[], set[str]]
-"""Returns the names that only the entry point of the same name may register.
-
-It is called after a plugin's import, because that import may add entry points.
-"""
 
 
 class _Hook(NamedTuple):
@@ -85,9 +84,7 @@ def implied_points(name: str) -> list[EntryPoint]:
     return [EntryPoint(name, module, GROUP)]
 
 
-def list_plugs(
-    kind: type[Plug], points: Iterable[EntryPoint], reserved: _ReservedNames
-) -> list[Installed]:
+def list_plugs(kind: type[Plug], points: Iterable[EntryPoint]) -> list[Installed]:
     """Import the plugins of some entry points, and list their plugs of one kind.
 
     A plugin that does not load is listed with its error.
@@ -100,7 +97,7 @@ def list_plugs(
             entry_point=f"{point.name} = {point.value}",
         )
         try:
-            listed += [item(plug.name, plug=plug) for plug in load_plugs(point, kind, reserved)]
+            listed += [item(plug.name, plug=plug) for plug in load_plugs(point, kind)]
         except PluginError as exc:
             listed.append(item(point.name, error=exc))
 
@@ -112,10 +109,11 @@ def taking_scheme(scheme: str, listed: Iterable[Installed]) -> list[Any]:
     return [item.plug for item in listed if item.plug and scheme in item.plug.schemes]
 
 
-def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) -> list[Plug]:
+def load_plugs(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
     """Import the plugin of an entry point, and return its plugs of one kind.
 
-    A plug is left out if its name belongs to another entry point. `reserved` returns those names.
+    Only plugs with the name of this entry point are returned, because a module may have several
+    entry points.
     """
     hook = HOOKS[kind].name
     is_built_in = point.value == BUILT_IN_MODULE
@@ -129,8 +127,8 @@ def load_plugs(point: EntryPoint, kind: type[Plug], reserved: _ReservedNames) ->
             problem = f": {hook} returned {plug!r:.80}, expected {kind.__name__}"
             raise _load_error(point, problem)
 
-    names = {point.name, *_names_without_entry_point(point, plugs, reserved)}
-    plugs = [plug for plug in plugs if plug.name in names]
+    _require_entry_points(point, plugs)
+    plugs = [plug for plug in plugs if plug.name == point.name]
 
     for plug in plugs:
         note_origin(point, kind, plug.name)
@@ -178,27 +176,20 @@ def _skip_annotations(plugin: object) -> None:
             vars(hook)["__signature__"] = signature_of(hook)
 
 
-def _names_without_entry_point(
-    point: EntryPoint, plugs: Sequence[Plug], reserved: _ReservedNames
-) -> set[str]:
-    """Return the names that a plugin registers although no entry point has them.
+def _require_entry_points(point: EntryPoint, plugs: Sequence[Plug]) -> None:
+    """Raise `PluginError` if a plugin registers a name that no entry point has.
 
-    Raises:
-        PluginError: one of those names belongs to a plug that was not written for contract version
-            1. A plugin without a distribution's metadata, as in a bundle, is never refused.
+    A plugin without a distribution's metadata, as in a bundle, is never refused.
     """
-    names = {plug.name for plug in plugs} - {point.name}
-    if not names:
-        return names
-    names -= reserved()
+    other_names = {plug.name for plug in plugs} - {point.name}
+    if not (other_names and point.dist):
+        return
 
-    for_version_1 = {plug.name for plug in plugs if hasattr(plug.factory, "durability_for")}
-    refused_names = names - for_version_1
-    if refused_names and point.dist:
+    # The entry points are read after the plugin's import, because that import may add some.
+    if refused_names := other_names - installed_entry_points(GROUP).names:
         listed = ", ".join(map(repr, sorted(refused_names)))
         problem = f" registers {listed}, expected an entry point of that name for each"
         raise _load_error(point, problem)
-    return names
 
 
 def distribution_of(point: EntryPoint) -> str:

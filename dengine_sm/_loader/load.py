@@ -54,8 +54,6 @@ class _Configured(NamedTuple):
 
     backend: Backend
     options: object
-    survives: Survives
-    """Which crashes the state survives with these options."""
     names: SetOptions
     """Which options the configuration has changed from their defaults."""
 
@@ -100,7 +98,7 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     source = MachineSource(
         name,
         configured.create,
-        configured.survives,
+        configured.backend.survives,
         options=configured.names,
         plugins=origins_of(Backend, name),
     )
@@ -129,12 +127,7 @@ def _configured(name: str, table: object) -> _Configured:
         )
 
     options = structure_options(backend, table)
-
-    # In version 1 of the contract, what a state survives could depend on the options.
-    survives_with = getattr(backend.factory, "survives_with", lambda _: backend.survives)
-    return _Configured(
-        backend, options, survives_with(options), set_options(backend, table, options)
-    )
+    return _Configured(backend, options, set_options(backend, table, options))
 
 
 def _checked(
@@ -237,7 +230,7 @@ def machine_on_storage(
     source = MachineSource(
         application.name if is_default else f"{name}{ON}{storage_name}",
         create,
-        storage.survives,
+        storage.backend.survives,
         options=storage.names,
         plugins=origins_of(Backend, storage_name),
     )

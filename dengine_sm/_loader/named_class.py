@@ -5,8 +5,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.source_lines import raised_at
@@ -15,12 +13,8 @@ from dengine_sm._loader.hooks import GROUP, Backend
 from dengine_sm.errors import BackendNotFoundError, PluginError
 
 
-def names_a_class(name: str, *, may_load_all_plugins: bool = False) -> bool:
+def names_a_class(name: str) -> bool:
     """Tell whether a name has the form MODULE:CLASS, and no installed backend has it.
-
-    A backend for contract version 1 may have no entry point, and is then found only with
-    `may_load_all_plugins`. The kit leaves that off, since each of its processes would then import
-    all plugins.
 
     Raises:
         PluginError: a plugin has this name, but does not load.
@@ -29,11 +23,7 @@ def names_a_class(name: str, *, may_load_all_plugins: bool = False) -> bool:
         return False
 
     if name not in installed_entry_points(GROUP).names:
-        if not may_load_all_plugins:
-            return True
-        # The working directory goes first before plugins are imported. Otherwise, an installed
-        # copy of the user's module could be imported in its place.
-        inputs.search_first_in(Path.cwd())
+        return True
 
     try:
         find(Backend, name)

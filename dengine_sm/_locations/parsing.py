@@ -114,10 +114,10 @@ def parse(given: str | os.PathLike[str]) -> Location:
 
 
 def _is_backup_scheme(url: str) -> bool:
-    from dengine_sm._loader.discovery import is_backup_url
+    from dengine_sm._loader.discovery import is_backup_scheme
 
     scheme = inputs.scheme(url).partition("+")[0]
-    return scheme == "file" or is_backup_url(scheme, inputs.unquote(url))
+    return scheme == "file" or is_backup_scheme(scheme)
 
 
 def _at(text: str) -> Location:

@@ -13,7 +13,7 @@ from support.cli import cli_json
 from dengine_sm import plugins
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.targets import delete_many, list_from, open_target
-from dengine_sm._loader import discovery, entry_points, peers_precedence
+from dengine_sm._loader import discovery, entry_points
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.backup import (
     ObjectExistsError,
@@ -351,7 +351,6 @@ def test_backends_lists_the_targets():
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
     others = discovery.installed_entry_points(plugins.GROUP).select(name="file")
     monkeypatch.setattr(discovery, "installed_entry_points", lambda group: others)
-    monkeypatch.setattr(peers_precedence, "installed_entry_points", lambda group: others)
     monkeypatch.setattr(entry_points, "find_spec", lambda module: None)
 
     with pytest.raises(BackendNotFoundError, match=r"pip install .*plugins/dengine-sm-s3"):

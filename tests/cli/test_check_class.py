@@ -62,16 +62,6 @@ class NoSubclass:
 
 LIMIT = 5
 """
-OLD_HOOK = """
-from dengine_sm import Backend, hookimpl
-
-fast = 5
-Whole.durability_for = None  # as for contract version 1
-
-@hookimpl
-def dengine_sm_backends():
-    return [Backend("to_check:fast", Whole)]
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -148,13 +138,6 @@ def test_an_installed_copy_does_not_hide_the_edited_module(project, monkeypatch)
     result = cli("check", "to_check:NeverSaves", code=_exit_codes.CONFIG)
 
     assert "no paper" in result.stderr
-
-
-def test_an_old_backend_without_an_entry_point_may_have_a_colon(project):
-    install(project, "odd = to_check")
-    (project / "to_check.py").write_text(MACHINES + OLD_HOOK)
-
-    assert cli_json("check", "to_check:fast") == [{"backend": "to_check:fast", "findings": []}]
 
 
 def test_a_malformed_entry_point_does_not_affect_another_backend(project):

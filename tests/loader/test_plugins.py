@@ -159,6 +159,37 @@ def test_two_plugins_of_one_name_are_named(site: Path) -> None:
         find(Backend, "twice")
 
 
+def test_another_log_named_peers_conflicts_with_the_bundled_one(site: Path) -> None:
+    pytest.importorskip("dengine_sm_etcd.peers")
+    install(
+        site,
+        "peers",
+        imports="from dengine_sm.plugins import LogBackend",
+        hook="dengine_sm_commit_logs",
+        returned="LogBackend('peers', print, schemes=('peers',))",
+    )
+
+    for search in (find, find_by_scheme):
+        with pytest.raises(PluginError, match=r"dengine-sm-etcd .* and toy_peers 1\.0; uninstall"):
+            search(LogBackend, "peers")
+
+
+def test_a_backend_named_peers_works_beside_the_bundled_log(site: Path) -> None:
+    pytest.importorskip("dengine_sm_etcd.peers")
+    install(site, "peers")
+
+    assert find(Backend, "peers").survives is Survives.NOTHING
+    assert find_by_scheme(LogBackend, "peers").name == "peers"
+
+
+def test_the_scheme_peers_imports_no_unrelated_plugin(site: Path) -> None:
+    pytest.importorskip("dengine_sm_etcd.peers")
+    install(site, "other")
+
+    assert find_by_scheme(LogBackend, "peers").name == "peers"
+    assert "toy_other" not in sys.modules
+
+
 @pytest.mark.parametrize(
     ("folder", "metadata", "module"),
     [
