@@ -119,21 +119,28 @@ def test_a_value_that_does_not_fit_is_refused_by_its_name(type_, written, expect
 
 
 @pytest.mark.parametrize(
-    "type_",
+    ("type_", "written", "expected"),
     [
-        timedelta,
-        list[Decimal],
-        str | Path,
-        ssl.SSLContext,
-        list[Retry],
-        NewType("Ttl", timedelta),
-        Sequence,
+        (bool, "off", False),
+        (Path | None, "~/ca.pem", Path.home() / "ca.pem"),
+        (timedelta, "30s", timedelta(seconds=30)),
+        (list[Decimal], ["0.1"], [Decimal("0.1")]),
+        (list[Retry], [{"pause": "1s"}], [Retry(timedelta(seconds=1))]),
+        (NewType("Ttl", timedelta), "1s", timedelta(seconds=1)),
+        (str | Path, "ca.pem", "ca.pem"),
     ],
 )
-def test_a_converter_still_gets_the_value_as_it_was_written(type_):
+def test_a_converter_gets_a_value_of_the_declared_type(type_, written, expected):
     backend = backend_with(type_, converter=lambda value: ["converted", value])
 
-    assert structure_options(backend, {"x": 30}).x == ["converted", 30]
+    assert structure_options(backend, {"x": written}).x == ["converted", expected]
+
+
+@pytest.mark.parametrize("type_", [ssl.SSLContext, list[ssl.SSLContext] | None, bytes])
+def test_a_converter_gets_the_written_value_if_no_file_can_give_the_type(type_):
+    backend = backend_with(type_, converter=lambda value: ["converted", value])
+
+    assert structure_options(backend, {"x": "ca.pem"}).x == ["converted", "ca.pem"]
 
 
 @pytest.mark.parametrize(
