@@ -1,8 +1,7 @@
 """Turns a connection string into libpq's parameters for each server.
 
 The log `postgres` and a mirror that writes to PostgreSQL share these rules. They are here and not
-in the plugin, because a mirror needs no plugin. Released versions of the `postgres` plugin use the
-names in this module that have no leading underscore, so those names have to stay.
+in the plugin, because a mirror needs no plugin.
 
 libpq reads the service file, the `PG*` variables and the password file. This module only splits
 the string: libpq's own errors would quote the password, and it refuses forms that are in use, such
@@ -14,12 +13,10 @@ from __future__ import annotations
 import os
 import re
 import ssl
-import tempfile
-import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote
 
 from dengine_sm.errors import ConfigError
@@ -49,7 +46,6 @@ The last alternative matches the settings of the server, such as `search_path`.
 """
 _SOCKET_DIRECTORIES = "/var/run/postgresql", "/run/postgresql", "/tmp", "/private/tmp"  # noqa: S108
 _RED_HAT_DIRECTORY = "/etc/sysconfig/pgsql"
-_HIDING_SERVICE = threading.Lock()
 
 
 def options_of(url: str) -> dict[str, Any]:
@@ -81,16 +77,8 @@ def servers_of(dsn: str) -> dict[str, dict[str, str]]:
 
     The keys of the result have the form `HOST:PORT`, and contain no secret.
     """
-    pairs = _parsed(dsn)
-    given, settings = _translated(pairs)
-    try:
-        completed = _completed(given)
-    except ConfigError:
-        if not (service := _of_service(given.get("service") or os.environ.get("PGSERVICE", ""))):
-            raise
-        given, settings = _translated(service | pairs)
-        given["service"] = ""
-        completed = _completed(given)
+    given, settings = _translated(_parsed(dsn))
+    completed = _completed(given)
 
     if completed.get("target_session_attrs", "any") not in ("any", "primary", "read-write"):
         raise _refusal("target_session_attrs (or PGTARGETSESSIONATTRS) must allow the primary")
@@ -164,85 +152,29 @@ def start_connecting(parameters: Mapping[str, str]) -> PGconn:
     """Begin a connection to one server with libpq, without waiting for it to be established."""
     from psycopg import pq
 
-    with for_libpq(parameters) as given:
-        return pq.PGconn.connect_start(_conninfo(given))
+    return pq.PGconn.connect_start(_conninfo(for_libpq(parameters)))
 
 
-@contextmanager
-def for_libpq(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Yield a server's parameters in the form that libpq accepts, for a block that connects.
+def for_libpq(parameters: Mapping[str, str]) -> dict[str, str]:
+    """Return a server's parameters in the form that libpq accepts.
 
-    The session settings are appended to `options`. If `service` is empty, the variable `PGSERVICE`
-    is hidden during the block, so that libpq reads no service file.
+    The session settings are appended to `options`. Without `sslkey`, the key is taken from the
+    certificate's file if that has one. Call this for each connection, as the file may be replaced.
     """
     given = dict(parameters)
     if settings := given.pop(SETTINGS, ""):
         given["options"] += f" {settings}"
-    if given.get("service") != "":
-        yield given
-        return
 
-    del given["service"]
-    with _HIDING_SERVICE:  # no parameter makes libpq ignore the variable
-        os.unsetenv("PGSERVICE")
-        try:
-            yield given
-        finally:
-            if "PGSERVICE" in os.environ:
-                os.putenv("PGSERVICE", os.environ["PGSERVICE"])
+    certificate = given.get("sslcert") or os.path.expanduser("~/.postgresql/postgresql.crt")
+    if not given.get("sslkey") and _has_private_key(Path(certificate)):
+        given["sslkey"] = certificate
+    return given
 
 
-class KeyPaths(NamedTuple):
-    """The user's file with a private key, and a file with that key that libpq accepts."""
-
-    given: str
-    usable: str
-
-
-@contextmanager
-def private_key(parameters: Mapping[str, str]) -> Iterator[KeyPaths]:
-    """Yield the paths of the client's private key.
-
-    libpq refuses a key that others may read, whereas release 0.3.0 accepted it. Such a key is
-    therefore copied to a temporary file, which lasts for the block.
-    """
-    key = _key_file(parameters)
-    if not (os.access(key, os.R_OK) and _is_too_open(key.stat())):
-        yield KeyPaths(str(key), str(key))
-        return
-
-    try:
-        directory = tempfile.gettempdir()
-    except OSError:
-        text = f"others may read the private key {key}; give it the mode 0600, or set TMPDIR"
-        raise ConfigError(text) from None
-    with tempfile.NamedTemporaryFile(buffering=0, dir=directory) as copy:
-        copy.write(key.read_bytes())
-        yield KeyPaths(str(key), copy.name)
-
-
-def _key_file(parameters: Mapping[str, str]) -> Path:
-    """Return the file with the client's private key.
-
-    That is `sslkey` if it is set. Otherwise, it is the certificate's file if that contains a key,
-    as release 0.3.0 allowed, and else libpq's default file.
-    """
-    if given := parameters.get("sslkey"):
-        return Path(given)
-    default = Path(os.path.expanduser("~/.postgresql/postgresql.key"))
-    certificate = Path(parameters.get("sslcert") or default.with_suffix(".crt"))
+def _has_private_key(certificate: Path) -> bool:
     with suppress(OSError):
-        if b"PRIVATE KEY-----" in certificate.read_bytes():
-            return certificate
-    return default
-
-
-def _is_too_open(key: os.stat_result) -> bool:
-    """Tell whether libpq would refuse a key file because other users have access to it.
-
-    If root owns the file, its group may read it, as is usual in Kubernetes.
-    """
-    return bool(key.st_mode & (0o037 if key.st_uid == 0 else 0o077))
+        return b"PRIVATE KEY-----" in certificate.read_bytes()
+    return False
 
 
 def _conninfo(parameters: Mapping[str, str]) -> bytes:
@@ -263,10 +195,6 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
             mode = "require" if _BOOLEANS[mode.lower()] else "disable"
         if pairs.setdefault("sslmode", mode) != mode:
             raise _refusal("ssl contradicts sslmode; keep only sslmode")
-    if "_" in os.environ.get("PGSSLMODE", "") and not pairs.get("service"):
-        pairs = {"sslmode": os.environ["PGSSLMODE"]} | pairs
-    if re.search(r"(?i)(^|,)[^,:]*[a-z][^,:]*(,|$)", pairs.get("hostaddr", "")):
-        pairs.setdefault("host", pairs.pop("hostaddr"))  # asyncpg also took a name there
 
     known = {option.keyword.decode() for option in pq.Conninfo.get_defaults()} | {"requiressl"}
     given = {}
@@ -276,11 +204,7 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
             continue
         if key in _OWN:
             raise _refusal(f"{key} is no parameter of libpq; set it in [log.options] or log.url")
-        if key == "sslmode":  # asyncpg also took verify_full and TLSv1_2
-            given[key] = value.replace("_", "-")
-        elif key in ("ssl_min_protocol_version", "ssl_max_protocol_version"):
-            given[key] = value.replace("_", ".")
-        elif key in known:
+        if key in known:
             given[key] = value
         elif key.lower() not in ("timezone", "datestyle"):  # they cannot affect the log
             settings.append("-c " + re.sub(r"[\s\\]", r"\\\g<0>", f"{key}={value}"))
@@ -290,13 +214,15 @@ def _translated(pairs: dict[str, str]) -> tuple[dict[str, str], list[str]]:
 
 def _completed(given: dict[str, str]) -> dict[str, str]:
     """Let libpq check parameters, and complete them from the service file and `PG*` variables."""
+    from psycopg import pq
+
     # The libpq in psycopg's wheel looks for the service file in Debian's directory.
     if os.path.exists(f"{_RED_HAT_DIRECTORY}/pg_service.conf"):
         os.environ.setdefault("PGSYSCONFDIR", _RED_HAT_DIRECTORY)
 
     # libpq has no call that only completes parameters. So this starts a connection with an invalid
     # value, which stops libpq before it opens a socket.
-    stopped = start_connecting(given | {"gssencmode": "(stop)"})
+    stopped = pq.PGconn.connect_start(_conninfo(given | {"gssencmode": "(stop)"}))
     try:
         if b"(stop)" not in stopped.error_message:
             raise _refusal(stopped.error_message.decode(errors="replace").strip())
@@ -307,33 +233,6 @@ def _completed(given: dict[str, str]) -> dict[str, str]:
         }
     finally:
         stopped.finish()
-
-
-def _of_service(name: str) -> dict[str, str]:
-    """Read the parameters of the service `name` from PostgreSQL's service file; empty on failure.
-
-    This is the fallback for a service that libpq refuses. Release 0.3.0 accepted in a service file
-    every parameter that a `dsn` may have, also those that libpq does not know.
-    """
-    of_user = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
-    system = Path(os.environ.get("PGSYSCONFDIR") or "/etc/postgresql-common", "pg_service.conf")
-    for path in filter(os.path.exists, (Path(of_user), system) if name else ()):
-        try:
-            text = path.read_text()
-        except (OSError, ValueError):
-            break
-
-        if section := re.search(rf"(?ms)^\s*\[{re.escape(name)}\].*?$(.*?)(^\s*\[|\Z)", text):
-            lines = map(str.strip, section[1].splitlines())
-            split = [line.partition("=") for line in lines if line and not line.startswith("#")]
-            if not all(key.isidentifier() and key != "service" and eq for key, eq, _ in split):
-                break
-            pairs = {key: value for key, _, value in reversed(split)}  # the first one counts
-            if "database" in pairs:
-                pairs.setdefault("dbname", pairs.pop("database"))
-            return pairs
-
-    return {}
 
 
 def _parsed(dsn: str) -> dict[str, str]:

@@ -54,6 +54,7 @@ def certify(directory):
     client = authority.issue_cert("shop", common_name="shop")
     client.cert_chain_pems[0].write_to_path(directory / "client.crt")
     client.private_key_pem.write_to_path(directory / "client.key")
+    (directory / "client.key").chmod(0o600)
     return pem
 
 

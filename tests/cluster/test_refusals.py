@@ -175,6 +175,7 @@ async def test_renewed_certificates_are_read_again(engine, name, tmp_path, cache
         (folder := tmp_path / secrets.token_hex(4)).mkdir()
         for one in "ca.pem", "client.crt", "client.key":
             (folder / one).write_bytes((tmp_path / one).read_bytes()[:length])
+        (folder / "client.key").chmod(0o600)
         (tmp_path / "new").symlink_to(folder)
         (tmp_path / "new").replace(tmp_path / "mounted")
 

@@ -91,7 +91,7 @@ def as_role(server, postgres, password="x"):
     ],
 )
 def test_it_takes_the_urls_of_the_log(server, postgres, data, old, url, tmp_path, monkeypatch):
-    service = f"[odd]\nhost=127.0.0.1\nport={server.port}\ndatabase=postgres\nwork_mem=7MB\n"
+    service = f"[odd]\nhost=127.0.0.1\nport={server.port}\ndbname=postgres\n"
     (tmp_path / "services").write_text(service)
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
     login = f"dengine:{server.password}"

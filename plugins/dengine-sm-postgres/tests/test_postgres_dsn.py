@@ -102,7 +102,7 @@ async def ask(dsn, sql):
         connection.close()
 
 
-async def test_forms_that_libpq_refuses_work_as_in_0_3_0(server):
+async def test_a_url_may_have_forms_that_libpq_refuses(server):
     server.sql("CREATE ROLE odd LOGIN PASSWORD 'a@b%z #'")
     query = "database=template1&work_mem=7MB&application_name=a=b&sslmode=prefer&search_path=a, b"
     dsn = f"PostgreSQL+asyncpg://odd:a@b%z #@localhost:{server.port}?{query}&sslcert="
@@ -111,26 +111,18 @@ async def test_forms_that_libpq_refuses_work_as_in_0_3_0(server):
     assert await ask(dsn, "SHOW search_path") == [("a, b",)]
 
 
-@pytest.mark.parametrize("variable", ["", "log", "other"])
-async def test_a_service_that_libpq_refuses_works_as_in_0_3_0(
-    server, tmp_path, monkeypatch, variable
-):
-    (tmp_path / "services").write_text(
-        f"[other]\nport=1\n[log]\n# ours\nhost=127.0.0.1\nport={server.port}\nuser=dengine\n"
-        "database=template1\nwork_mem=7MB\nwork_mem=8MB\napplication_name=file\n[x]\nuser=x\n"
-    )
+@pytest.mark.parametrize("line", ["database=shop", "work_mem=7MB", "password secret"])
+def test_a_line_of_a_service_that_libpq_refuses_is_named(tmp_path, monkeypatch, line):
+    (tmp_path / "services").write_text(f"[log]\npassword=secret\n{line}\n")
     monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
-    if variable:
-        monkeypatch.setenv("PGSERVICE", variable)
-    dsn = f"password={server.password} application_name=dsn"
-    dsn += "" if variable == "log" else " service=log"
 
-    assert await ask(dsn, WHO) == [("dengine template1 7MB dsn",)]
-    echo = ["sh", "-c", "echo $PGSERVICE"]
-    assert variable == (await asyncio.to_thread(subprocess.check_output, echo, text=True)).strip()
+    with pytest.raises(ConfigError, match=r'service file ".*services", line 3') as refusal:
+        servers_of("service=log")
+
+    assert "secret" not in str(refusal.value)
 
 
-async def test_any_setting_may_have_a_raw_at_sign_as_in_0_3_0(server):
+async def test_any_setting_may_have_a_raw_at_sign(server):
     dsn = f"postgresql://dengine:{server.password}@127.0.0.1:{server.port}/postgres"
     names = await ask(dsn, "SELECT name::text FROM pg_settings WHERE vartype = 'string'")
 
@@ -175,6 +167,9 @@ def test_a_bad_option_in_a_url_is_named(name, value):
         ("host=db replication=database", {}, "replication is not supported"),
         ("host=db", {"PGTARGETSESSIONATTRS": "standby"}, "PGTARGETSESSIONATTRS"),
         ("host=db", {"PGSERVICE": "no such one"}, 'service "no such one" not found'),
+        ("host=db sslmode=verify_full", {}, 'invalid sslmode value: "verify_full"'),
+        ("host=db", {"PGSSLMODE": "verify_full"}, 'invalid sslmode value: "verify_full"'),
+        ("host=db ssl_min_protocol_version=TLSv1_2", {}, 'ssl_min_protocol_version.*"TLSv1_2"'),
         ("host=db connect_timeout=soon", {}, "connect_timeout is not a whole number"),
         pytest.param(
             "host=db sslrootcert=system sslmode=require",
@@ -190,15 +185,10 @@ def test_what_a_node_cannot_use_is_refused_by_name(monkeypatch, dsn, variables, 
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
 
-    with pytest.raises(ConfigError, match=cause):
-        servers_of(dsn)
+    with pytest.raises(ConfigError, match=cause) as refusal:
+        servers_of(f"{dsn} password=secret")
 
-
-def test_spellings_that_only_asyncpg_took_keep_working(monkeypatch):
-    monkeypatch.setenv("PGSSLMODE", "verify_full")
-    [(name, parameters)] = servers_of("hostaddr=localhost port=1").items()
-    assert (name, parameters["hostaddr"]) == ("localhost:1", "")
-    assert parameters["sslmode"] == "verify-full"
+    assert "secret" not in str(refusal.value)
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,7 @@ async def test_a_url_works_and_is_encrypted(server, tmp_path, monkeypatch, schem
         ("sslmode=require&channel_binding=require", {"user": "plain"}, "channel binding required"),
         ("sslmode=verify-full&sslrootcert={crt}", {"host": "127.0.0.1"}, "does not match host"),
         ("connection_limit=5", {}, 'unrecognized configuration parameter "connection_limit"'),
+        ("hostaddr=localhost", {}, 'could not parse network address "localhost"'),
         ("keepalives_idle=soon", {}, "keepalives_idle"),
     ],
 )
@@ -95,29 +96,38 @@ async def test_what_a_url_demands_is_enforced(server, tmp_path, caplog, query, c
     assert server.password not in f"{refusal.value!r} {caplog.text}"
 
 
-async def test_a_client_key_that_others_may_read_works_as_in_0_3_0(server, tmp_path):
+async def test_a_client_key_works_only_if_others_cannot_read_it(server, tmp_path):
     data, key = server.directory / "data", tmp_path / "key"
     shutil.copy(data / "server.key", key)
-    key.chmod(0o644)
     query = f"sslmode=require&sslcert={data}/server.crt&sslkey={key}&schema=certified"
+    url = url_of(server, query, user="certified")
 
-    async with node_at(url_of(server, query, user="certified"), tmp_path / "node") as node:
+    key.chmod(0o644)
+    with pytest.raises(CommitLogError, match=r"has group or world access.*0600") as refusal:
+        await node_at(url, tmp_path / "node").start()
+
+    assert str(key) in str(refusal.value)
+    assert "cannot open" not in str(refusal.value), "it was retried"
+    assert server.password not in str(refusal.value)
+
+    key.chmod(0o600)
+    async with node_at(url, tmp_path / "node") as node:
         await node.propose(PUT)
 
         assert await node.read(b"k") == b"v"
 
 
 @pytest.mark.parametrize(
-    ("parts", "mode", "newline", "named_by"),
-    [(("crt", "key"), 0o600, "\n", "url"), (("key", "crt"), 0o644, "\r\n", "variable")],
+    ("parts", "newline", "named_by"),
+    [(("crt", "key"), "\n", "url"), (("key", "crt"), "\r\n", "variable")],
 )
 async def test_one_file_may_have_the_certificate_and_its_key(
-    server, tmp_path, monkeypatch, parts, mode, newline, named_by
+    server, tmp_path, monkeypatch, parts, newline, named_by
 ):
     both, query = tmp_path / "client.pem", "sslmode=require&schema=certified"
     texts = [(server.directory / f"data/server.{part}").read_text() for part in parts]
     both.write_text("Bag Attributes\n".join(texts), newline=newline)
-    both.chmod(mode)
+    both.chmod(0o600)
     if named_by == "url":
         query += f"&sslcert={both}"
     else:

@@ -1,6 +1,5 @@
 """Connects to a destination in PostgreSQL. Its URL is read like the URL of a `postgres` log."""
 
-import os
 import re
 from typing import NamedTuple
 from urllib.parse import unquote
@@ -22,7 +21,9 @@ _EMPTIED = re.compile("[?&](options|passfile|sslcert|sslkey|sslrootcert|sslcrl)=
 release 0.10.0 let it override a `PG*` environment variable, and so does this one.
 """
 _WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
-_REFUSED_LOGIN = re.compile("password|authentication|pg_hba|does not exist|denied|invalid")
+_REFUSED_LOGIN = re.compile(
+    "password|authentication|pg_hba|does not exist|denied|invalid|private key"
+)
 """Matches the login failures that waiting does not cure. libpq gives them no error code."""
 
 
@@ -86,11 +87,8 @@ def connect(url: Url) -> psycopg.Connection:
 
 def _connect_to(server: dict[str, str]) -> psycopg.Connection:
     try:
-        with postgres_dsn.private_key(server) as key, postgres_dsn.for_libpq(server) as given:
-            if os.path.exists(key.usable):
-                given["sslkey"] = key.usable
-            conninfo = make_conninfo(_DEFAULTS, **given)
-            return psycopg.connect(conninfo, autocommit=True, prepare_threshold=None)
+        conninfo = make_conninfo(_DEFAULTS, **postgres_dsn.for_libpq(server))
+        return psycopg.connect(conninfo, autocommit=True, prepare_threshold=None)
     except psycopg.OperationalError as exc:
         is_of_pooler = "unsupported startup parameter" in str(exc)
         if not (is_of_pooler and server.pop(postgres_dsn.SETTINGS, "")):

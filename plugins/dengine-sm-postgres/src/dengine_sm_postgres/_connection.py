@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,7 +18,6 @@ import psycopg
 from psycopg import pq
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
-from dengine_sm.errors import ConfigError
 from dengine_sm.plugin_support import lookups, postgres_dsn
 
 _CONNECT_STATES = {
@@ -30,7 +28,8 @@ _CONNECT_STATES = {
     "|permission denied for database|does not exist|channel binding|certificate|private key"
     "|authentication method|server does not support SSL|no such (user|database)"
     "|alert (unknown ca|access denied|decrypt error)",
-    "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed",
+    "22023": "unrecognized configuration parameter|invalid .*value|cannot be changed"
+    "|could not parse network address",
 }
 """Maps a SQLSTATE to a pattern for the error messages of failed connections that stand for it.
 
@@ -270,20 +269,19 @@ async def connect(parameters: Mapping[str, str]) -> Connection:
 
     This has no timeout; the caller has to limit the time.
     """
-    with _private_key(parameters) as key:
-        pgconn = postgres_dsn.start_connecting({**parameters, **key})
-        try:
-            if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
-                text = _line(pgconn.error_message.decode(errors="replace"))
-                text = re.sub("^connection to server .*? failed: (FATAL: )?", "", text)
-                for state, pattern in _CONNECT_STATES.items():
-                    if re.search(pattern, text):
-                        raise ServerError(text, state)
-                raise ConnectionError(text)
-            return Connection(pgconn)
-        except BaseException:
-            pgconn.finish()
-            raise
+    pgconn = postgres_dsn.start_connecting(parameters)
+    try:
+        if pgconn.status == _BAD or not await _establish(pgconn, pgconn.connect_poll):
+            text = _line(pgconn.error_message.decode(errors="replace"))
+            text = re.sub("^connection to server .*? failed: (FATAL: )?", "", text)
+            for state, pattern in _CONNECT_STATES.items():
+                if re.search(pattern, text):
+                    raise ServerError(text, state)
+            raise ConnectionError(text)
+        return Connection(pgconn)
+    except BaseException:
+        pgconn.finish()
+        raise
 
 
 async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
@@ -295,25 +293,6 @@ async def addresses_of(parameters: Mapping[str, str]) -> list[Address]:
     if parameters["hostaddr"] or host.startswith(("/", "@")):
         return [Address(host, parameters["hostaddr"])]
     return [Address(host, ip) for ip in await lookups.addresses_of(host)]
-
-
-@contextmanager
-def _private_key(parameters: Mapping[str, str]) -> Iterator[dict[str, str]]:
-    """Yield the parameter `sslkey`, with the path of a file of the client's key that libpq accepts.
-
-    That file may be a copy of the user's file. A `ServerError` in the block is rewritten to name
-    the user's file instead of the copy.
-    """
-    with ExitStack() as stack:
-        try:
-            key = stack.enter_context(postgres_dsn.private_key(parameters))
-        except ConfigError as exc:
-            raise ServerError(str(exc), "28000") from None
-
-        try:
-            yield {"sslkey": key.usable}
-        except ServerError as exc:
-            raise ServerError(str(exc).replace(key.usable, key.given), exc.sqlstate) from None
 
 
 async def _establish(pending: PGconn | PGcancelConn, poll: Callable[[], int]) -> bool:
