@@ -3,7 +3,7 @@
 Each default is a plain value that is recognized by its identity, which survives `attrs.evolve` and
 `attrs.asdict`. Pickling or copying a section of the configuration loses identities. So in the state
 that is pickled or copied, an instance of a marker class such as `DefaultText` stands for the
-default, as in release 0.5.0.
+default.
 """
 
 from __future__ import annotations
@@ -46,10 +46,7 @@ class DefaultFloat(float):
 
 
 class DefaultPath(PosixPath):
-    """In a pickled configuration, marks a `data_dir` that was left at its default.
-
-    In a pickle of release 0.5.0, a path that was derived from the default has this class too.
-    """
+    """In a pickled configuration, marks a `data_dir` that was left at its default."""
 
     __slots__ = ()
 
@@ -64,7 +61,7 @@ _MARKED = {
 
 def is_given(value: object) -> bool:
     """Tell whether the value of a setting was given, even if it equals the default."""
-    return id(_plain(value)) not in _MARKED
+    return id(value) not in _MARKED
 
 
 def marked(value: object) -> object:
@@ -76,31 +73,27 @@ def marked(value: object) -> object:
     return _MARKED.get(id(value), value)
 
 
-def _plain(value: object) -> object:
+def _unmarked(value: object) -> object:
     if isinstance(value, DefaultPath):
-        return DATA_DIR if value == DATA_DIR else Path(value)
+        return DATA_DIR
     if isinstance(value, DefaultText):
         return NODE_NAME if value == NODE_NAME else BACKEND
     return value
 
 
 def keeps_defaults(cls: type[T]) -> type[T]:
-    """Make the pickles of an attrs class remember which settings were left at their defaults.
+    """Make the copies and pickles of a section remember which settings are at their defaults.
 
-    An old pickle may also lack fields that were added later, which then get their defaults.
-
-    Put this decorator above the attrs decorator. It replaces the `__setstate__` of attrs, which
-    would leave a missing field unset.
+    Put this decorator above the attrs decorator, whose `__getstate__` and `__setstate__` it
+    replaces.
     """
 
     def get_state(self: Any) -> dict[str, object]:
         return {field.name: marked(getattr(self, field.name)) for field in attrs.fields(type(self))}
 
     def set_state(self: Any, state: dict[str, object]) -> None:
-        for field in attrs.fields(type(self)):
-            value: Any = state.get(field.name, field.default)
-            value = value.factory() if type(value) is attrs.Factory else _plain(value)
-            object.__setattr__(self, field.name, value)
+        for name, value in state.items():
+            object.__setattr__(self, name, _unmarked(value))
 
     patched = cast("Any", cls)
     patched.__getstate__ = get_state

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar
 import attrs
 import pluggy
 
-from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.import_output import importing
 from dengine_sm._base.installation import (
     BUILT_IN_MODULE,
@@ -57,7 +56,6 @@ HOOKS: Mapping[type, _Hook] = {
 }
 
 
-@keeps_defaults
 @attrs.frozen
 class Installed:
     """An entry point of a plugin, and one object that it registers."""

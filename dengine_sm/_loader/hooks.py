@@ -10,7 +10,6 @@ from typing import Any, Protocol
 import attrs
 import pluggy
 
-from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm.backup import BackupTarget
 from dengine_sm.contract import OLDEST_CONTRACT_VERSION, PlainStateMachine, StateMachine, Survives
 from dengine_sm.log.contract import CommitLog
@@ -27,7 +26,6 @@ class NoOptions:
     """The options of a plugin that has none."""
 
 
-@keeps_defaults
 @attrs.frozen
 class Backend:
     """A state machine, as a plugin registers it."""
@@ -96,7 +94,6 @@ class LocalServers(Protocol):
         ...
 
 
-@keeps_defaults
 @attrs.frozen
 class LogBackend:
     """A commit log, as a plugin registers it."""

@@ -86,12 +86,10 @@ from typing import Any, Literal, TypeAlias, get_args
 import attrs
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.defaults import keeps_defaults
 
 COMMAND_SET = "kv/3"
 
 
-@keeps_defaults
 @attrs.frozen
 class Put:
     """Set `key` to `value`."""
@@ -109,7 +107,6 @@ class Put:
     """Whether, in a transaction, the answer includes the key's previous value and revisions."""
 
 
-@keeps_defaults
 @attrs.frozen
 class Delete:
     """Delete a key, or all keys of a range. The command succeeds even if there is no such key.

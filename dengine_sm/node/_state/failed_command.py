@@ -8,7 +8,6 @@ from traceback import walk_tb
 
 import attrs
 
-from dengine_sm._base.defaults import keeps_defaults
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.shortage import lack_of_memory
 from dengine_sm._base.signatures import class_of
@@ -21,7 +20,6 @@ from dengine_sm.errors import StorageError
 _MARK = "_dengine_sm_failed_command"
 
 
-@keeps_defaults
 @attrs.frozen
 class FailedCommand:
     """Describes an exception from `apply_chunk`; it omits the command, which may be secret."""
