@@ -101,7 +101,7 @@ def remember(instance: object, old: Mapping[str, Any]) -> None:
 
 
 def warn_operator(message: str) -> None:
-    """Warn that something in a file or on a command line is deprecated.
+    """Warn that a setting in a configuration is deprecated.
 
     The message is also logged, because Python hides a `DeprecationWarning` by default.
     """

@@ -241,7 +241,7 @@ def test_init_gets_the_directory_only_if_it_asks(start):
 
 
 def test_a_call_without_a_directory_points_to_connect():
-    with pytest.raises(TypeError, match=r"needs a directory.*connect\(InFile, directory\)"):
+    with pytest.raises(AttributeError, match=r"needs a directory.*connect\(InFile, directory\)"):
         InFile()
 
 
