@@ -1,6 +1,6 @@
 """Finds out whether a state machine is a key-value store, a `Machine` or a custom state machine.
 
-A machine that does not declare its kind is classified by the rules of earlier releases.
+A machine that does not declare its kind is classified by its methods and its `snapshot_format`.
 """
 
 from __future__ import annotations
@@ -41,15 +41,16 @@ STRICT_CUSTOM = attrs.evolve(CUSTOM, is_strict=True)
 
 
 def traits_of(machine: object) -> Traits:
-    """Return a machine's `__traits__`; if it has none, guess its kind as earlier releases did."""
+    """Return a machine's `__traits__`; if it has none, guess its kind."""
     declared = attribute(machine, "__traits__")
-    return declared if isinstance(declared, Traits) else _released_guess(machine)
+    return declared if isinstance(declared, Traits) else _guessed_traits(machine)
 
 
-def _released_guess(machine: object) -> Traits:
-    """Guess the traits of a machine that declares none, by the rules of release 0.5.0.
+def _guessed_traits(machine: object) -> Traits:
+    """Guess the traits of a machine that declares none.
 
-    Released programs rely on these rules, so do not add any.
+    The API reference teaches the rule for a format named `kv/...`, at `snapshot_format`. The kind
+    decides what a node stores, so another rule would change how it reads existing data.
     """
     name = type(machine).__name__
     capabilities = Capabilities.of(machine, name)

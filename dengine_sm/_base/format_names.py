@@ -10,7 +10,7 @@ the `data_name` of a `Machine`.
     kv/3                every key-value backend: `rows.cbor`, blocks of rows in key order
     machine NAME/2      a `Machine` on any backend: `rows.cbor`; its log holds effects
     machine NAME/1      a `Machine` of the second 0.1 preview: `machine.cbor`; its log holds calls
-    custom machine: X   since 0.6.0, a custom format X that begins with `kv/` or `machine `
+    custom machine: X   a custom format X that begins with `kv/` or `machine `
 
 Any other name is the `snapshot_format` of a custom machine. A format also fixes the result of a
 replay: which commands are rejected and, for `machine NAME/1`, the order of containers and the seed
@@ -137,7 +137,7 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
     node then replays the log. Data of an entirely different machine is not checked here.
     """
     own = readable[0]
-    if own.startswith(_CUSTOM):  # release 0.5.0 stored such a format without the prefix
+    if own.startswith(_CUSTOM):  # data that 0.5.0 wrote has such a format without the prefix
         name = as_custom(name)
 
     if name in readable:

@@ -150,7 +150,7 @@ def formats_of(machine: StateMachine) -> list[str]:
     names = [getattr(machine, "snapshot_format", ""), *getattr(machine, "readable_formats", ())]
 
     if any(map(is_built_in, names)) and traits_of(machine).is_versioned_by_node:
-        # Release 0.5.0 stored these formats without the prefix, so both spellings are read.
+        # Snapshots that 0.5.0 wrote have these formats without the prefix, so both are read.
         prefixed = [as_custom(name) for name in names]
         return list(dict.fromkeys(prefixed + names))
     return names

@@ -1,8 +1,8 @@
 """Reads from bytecode which names a method of a `SimpleStateMachine` subclass uses.
 
 A method that calls the inherited method of the same name, as through `super()`, counts as an
-override of the contract's method; see `names`. Released programs rely on this inference, so it must
-not change. It is never applied to a `PlainStateMachine`.
+override of the contract's method; see `names`. The docstring of `SimpleStateMachine` promises that.
+The inference is never applied to a `PlainStateMachine`.
 """
 
 from __future__ import annotations

@@ -150,7 +150,7 @@ def _native_options(tuning: RocksDBOptions) -> Options:
 
     compression = tuning.compression
     if HAS_TWO_BINDINGS:
-        # An earlier release, or a tool that runs without `use_rocksdict`, may open these files with
+        # A node or a tool that runs without `use_rocksdict` may open these files with
         # python-rocksdb. So use only formats that its RocksDB 6.14 can read.
         table.set_format_version(5)
         table.set_checksum_type(ChecksumType.xxhash())
