@@ -67,8 +67,6 @@ class Installed:
     """The `Backend`, `LogBackend` or the like; None if the plugin does not load."""
     error: PluginError | None = None
     """Why the plugin does not load; None if it does."""
-    entry_point: str = attrs.field(default="", eq=False)
-    """The entry point, written as `name = module`."""
 
 
 def implied_points(name: str) -> list[EntryPoint]:
@@ -89,11 +87,7 @@ def list_plugs(kind: type[Plug], points: Iterable[EntryPoint]) -> list[Installed
     """
     listed = []
     for point in sorted(points, key=lambda point: point.name):
-        item = partial(
-            Installed,
-            distribution=distribution_of(point),
-            entry_point=f"{point.name} = {point.value}",
-        )
+        item = partial(Installed, distribution=distribution_of(point))
         try:
             listed += [item(plug.name, plug=plug) for plug in load_plugs(point, kind)]
         except PluginError as exc:
