@@ -9,9 +9,18 @@ import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import attrs
 import pytest
 
-from dengine_sm.plugin_support import LogMigration, RetryPolicy, signal_at_parent_death
+from dengine_sm import Backend, ConfigError
+from dengine_sm.plugin_support import (
+    LogMigration,
+    Retired,
+    RetryPolicy,
+    retired,
+    signal_at_parent_death,
+)
+from dengine_sm.plugins import structure_options
 
 ROOT = Path(__file__).parents[1]
 FORWARDERS = {"dengine_sm_nats/counting.py", "dengine_sm_nats/_old_board.py"}
@@ -82,6 +91,56 @@ def test_an_old_name_gives_its_target_and_warns_its_user(example):
 def test_a_retired_option_sets_its_replacement(example):
     with pytest.warns(DeprecationWarning, match="cache_kb is deprecated; use cache_bytes"):
         assert example.MyOptions(cache_kb=2).cache_bytes == 2048
+
+
+def test_a_retired_option_works_in_a_table_and_tells_the_operator(example, caplog):
+    backend = Backend("mine", print, options=example.MyOptions)
+
+    with pytest.warns(DeprecationWarning, match="cache_kb is deprecated; use cache_bytes"):
+        options = structure_options(backend, {"cache_kb": 2})
+
+    assert options.cache_bytes == 2048
+    assert "cache_kb is deprecated" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_retired_option_must_not_contradict_its_replacement(example):
+    backend = Backend("mine", print, options=example.MyOptions)
+
+    assert example.MyOptions(cache_kb=2, cache_bytes=2048).cache_bytes == 2048
+    with pytest.raises(ValueError, match="contradicts cache_bytes; remove cache_kb"):
+        example.MyOptions(cache_kb=2, cache_bytes=1)
+    with pytest.raises(ConfigError, match="contradicts cache_bytes; remove cache_kb"):
+        structure_options(backend, {"cache_kb": 2, "cache_bytes": 1})
+
+
+def test_a_retired_attribute_gives_the_given_value_or_its_default(example):
+    with pytest.warns(DeprecationWarning, match="cache_kb is deprecated"):
+        given = example.MyOptions(cache_kb=2)
+
+    with pytest.warns(DeprecationWarning, match="cache_kb is deprecated"):
+        assert (given.cache_kb, example.MyOptions().cache_kb) == (2, 1024)
+
+
+def test_a_dropped_option_says_why_and_may_refuse_a_value():
+    def only_off(value):
+        if value != "off":
+            raise ValueError("expected 'off'")
+
+    @retired(sync=Retired("off", "the log syncs", convert=only_off))
+    @attrs.frozen
+    class Options:
+        size: int = 1
+
+    with pytest.warns(DeprecationWarning, match="sync is deprecated and has no effect: the log"):
+        assert Options(sync="off") == Options()
+    with pytest.raises(ValueError, match="sync: expected 'off'"):
+        Options(sync="on")
+
+
+def test_a_name_that_a_module_never_had_is_still_missing(example):
+    with pytest.raises(AttributeError, match="module 'mine' has no attribute 'Absent'"):
+        _ = example.Absent
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux sends the signal")
