@@ -493,7 +493,7 @@ def test_calls_inside_a_machine_are_plain_calls():
     assert Inner().place() == 2
 
 
-def test_answers_are_read_by_earlier_releases_and_theirs_are_read():
+def test_a_stored_answer_may_lack_its_second_item():
     answer = answer_of(Short(stock={}), None)
     earlier = encode(decode_prefix(answer))
 

@@ -21,21 +21,10 @@ key that is the same for equal keys, or its hash if it is long. A *position* num
 their order. `Column` explains the *stamp*. A table has its item rows in a form of its own, see
 `table.py`.
 
-Earlier releases read this format too, and ignore what they do not know:
-
-    0.2.0   ignores the rows that remember earlier classes, and the notes of effects. It reads a
-            `datetime` with a named zone as one with its offset. It refuses a schema with a widened
-            scalar, or with a table that sorts enum members by value.
-    0.3.0   and earlier ignore the rows "failed timers" and "task trace"
-    0.4.0   and earlier ignore the rows of crashed timers, the count of crashes after a retried
-            timer's call, the rows "checks" and "service", and the last field of a node's offer
-
 "failed timers" is CBOR {timer: [command, crashes, error, time in ms, is periodic]}. The error has
-the exception's class, file and line, but not its text. Only 0.4.0 records one-off timers there.
+the exception's class, file and line, but not its text. Rows of 0.4.0 also have one-off timers.
 
-"task trace" is a CBOR map with `traceparent` and `tracestate`, and is deleted with its task. A node
-of 0.3.0 deletes only the task. So each start deletes up to 10,000 leftover traces, unless more than
-1,000 tasks are stored.
+"task trace" is a CBOR map with `traceparent` and `tracestate`, and is deleted with its task.
 """
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ def _first_run(expression: str, zone: tzinfo, start: datetime, time_ms: int) -> 
 
 
 def _expanded(expression: str) -> str:
-    """Return a cron expression in the spelling that cronsim and nodes of 0.3.0 can read.
+    """Return a cron expression in the spelling that cronsim reads, and that is stored.
 
     A nickname such as `@daily` becomes five fields, and a range up to Sunday ends in 7.
     """

@@ -2,7 +2,6 @@
 
 A context other than the default is appended to the encoded call as a second CBOR item:
 `[precision, rounding, least exponent, greatest exponent, capitals, clamp, [trap, ...]]`.
-Release 0.2.0 ignores that item.
 """
 
 from __future__ import annotations

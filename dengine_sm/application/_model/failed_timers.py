@@ -5,8 +5,8 @@ and gets a record in the row `FAILED_TIMERS`:
 
     {timer number: [command name, number of crashes, error, time in ms, is periodic]}
 
-Release 0.4.0 deleted crashed one-off timers. It left one record in that row for each command that
-had such timers.
+A row that 0.4.0 wrote may also have one record for each command whose one-off timers have crashed.
+Those timers were deleted.
 
 A stored error omits the exception's text, since that may hold data that a purge has to erase.
 """

@@ -4,7 +4,7 @@ They follow OpenTelemetry's conventions for databases and for messaging. They ne
 results, or the text of an exception, since each of these may hold user data.
 
 The caller's trace context is appended to an encoded call as a CBOR map, after the `decimal` context
-if there is one. Earlier releases ignore the trace context, and it is not stored in the commit log.
+if there is one. The trace context is not stored in the commit log.
 
 The attributes are `dengine_sm.kind` (command, query, timer or task), `db.system.name` (dengine_sm),
 `db.namespace` (the machine) and `db.operation.name` (the method). A task has

@@ -6,7 +6,7 @@ takes, renews or gives up the task lease. A *death* is a crash of the process wh
 A new task is a `StoredTask` in the table `NEW_TASKS`, and its *key* is its number. After a failure
 it moves to the table `FAILING_TASKS`, where its key is `(time of the next attempt, number)`. A task
 that has failed for good, or is quarantined, has the time `FAILED` or `PARKED`. These times never
-come, so earlier releases leave such tasks alone, too.
+come.
 
 Each record is encoded as an array, so the order of its fields is part of the format.
 """
@@ -43,7 +43,7 @@ added to it, so that a later edit of that code is noticed.
 
 
 class StoredTask(NamedTuple):
-    """The row of a task. No field can be added, since earlier releases rewrite it with six."""
+    """The row of a task. No field can be added, since nodes of 0.14.0 expect these six."""
 
     id: str
     module: str

@@ -1,8 +1,7 @@
 """Counts the stored tasks of each function, and keeps the keys of the tasks that run next.
 
 The tables of tasks are not sorted by function. So a cursor reads all tasks once, in steps, and from
-then on each write tells the backlog what has changed. The backlog is kept only in memory, so nodes
-of earlier releases may change the tables too.
+then on each write tells the backlog what has changed. The backlog is kept only in memory.
 
 A *line* is what the backlog knows of one lane: the number of its tasks, and the keys of the first
 ones. A line is *short* if at least half of its room for keys is free and the lane may have later

@@ -1,7 +1,7 @@
 """The notes of an effect, which record the commands and timers that have produced the effect.
 
 The notes are for the *history*, which `dengine-sm history` shows. Applying an effect ignores them.
-They are two CBOR items; release 0.2.0 writes and reads only the first:
+They are two CBOR items; the notes that 0.2.0 has logged have only the first:
 
     [wall-clock time, elapsed time, [command, ...]]
     [[signature id, ...], [outcome, ...], [[number of next command, timer's call, outcome], ...]]

@@ -28,14 +28,12 @@ Turns only add fairness, since a slow command would otherwise lose to faster one
 turn that is ended too early only costs an evaluation, and clocks need not agree.
 
 A *reservation* asks the other nodes to wait longer for a renewal of the write lease. It is encoded
-as the first part of an effect that never gets another part; its id names a node and a time. So even
-releases that know no reservations apply it alike: it renews the turn, and the next effect discards
-it.
+as the first part of an effect that never gets another part; its id names a node and a time. So it
+renews the turn, and the next effect discards it.
 
 A log that 0.5.0 has written may have recorded excerpts of the state. Each is two entries: a random
-key after the bytes FF 4B 31, and the encrypted rows after FF 58 31. No other release writes or
-reads them. Every release that reads effects rejects both entries, so they change no row, and a
-purge erases them with the rest of the log.
+key after the bytes FF 4B 31, and the encrypted rows after FF 58 31. Both entries are rejected,
+so they change no row, and a purge erases them with the rest of the log.
 """
 
 from __future__ import annotations
@@ -79,8 +77,7 @@ the two cannot be confused.
 _SWITCH = "format 2 (this log was upgraded: install a newer dengine-sm)"
 """The command name in the entry that switches a log from calls to effects.
 
-Release 6286cdb takes the entry for a call of a command that its class lacks. So it halts, and its
-error shows this text to the operator.
+Stored logs have this exact text.
 """
 
 OwnEntry: TypeAlias = tuple[bytes, list[Any]]

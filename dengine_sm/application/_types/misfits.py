@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 IS_REPLAYING = ContextVar("is_replaying", default=False)
-"""True while the node replays calls that an earlier release has logged.
+"""True while the node replays the calls in a log of `machine NAME/1`.
 
 Such a call has to store the same data, and give the same answer or error message, as it did then.
 """

@@ -139,7 +139,7 @@ def _aware(value: datetime) -> str:
     """Encode an aware datetime as ISO 8601 text, with the name of its zone if that has a name.
 
     The name follows the microseconds, as three decimal digits for each byte. Python's parser
-    ignores such digits, so an earlier release still reads the right instant and offset.
+    ignores such digits, so it still reads the right instant and offset.
     """
     if (offset := value.utcoffset()) is None:
         raise TypeError(f"expected a datetime with a time zone, observed {value!r}")

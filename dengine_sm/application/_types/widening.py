@@ -4,8 +4,6 @@ Old rows are not rewritten, so a value may have the data of any narrower type. T
 with a shape of this form:
 
     {"kind": "widened", "name": "Decimal"}
-
-Release 0.2.0 knows no such kind, so it refuses the schema and never reads these rows.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ def _defaults_of(type_: Structure) -> dict[str, Any]:
 
 
 def without_zones(type_: Type, data: Any) -> Any:
-    """Return an argument's data without the names of time zones, as release 0.2.0 encoded it."""
+    """Return an argument's data without zone names, as in the digests that 0.2.0 has stored."""
     return without_zone(data) if type_.kind == "datetime" else _mapped(type_, data, without_zones)
 
 

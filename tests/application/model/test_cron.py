@@ -113,7 +113,7 @@ def runs(expression, count=3):
         ("0 9 * * mon#2", "0 9 * * mon#2", ["30-01-14 09", "30-02-11 09"]),
     ],
 )
-def test_a_spelling_is_stored_as_version_0_3_reads_it(expression, stored, expected):
+def test_a_spelling_is_stored_as_cronsim_reads_it(expression, stored, expected):
     declared = cron(expression)(command(lambda self: None))
 
     assert vars(declared)["schedule"].when == stored

@@ -85,8 +85,7 @@ class MachineDispatcher(Dispatcher):
         try:
             result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
         except ProposalOutcomeUnknown as exc:
-            # Unless this is a timeout, the primary worker has hung up. It has stopped, or it runs
-            # release 0.4.0.
+            # Unless this is a timeout, the primary worker has stopped, and so has hung up.
             if not isinstance(exc.__cause__, TimeoutError):
                 self._takes_queries = primary, False
             return None

@@ -76,9 +76,7 @@ class MachineSender(Sender):
     socket_prefix = b"\xffE2 batch"
     """The bytes that mark a message to the primary worker as a batch of commands.
 
-    These bytes begin like a log entry that only nodes may write. A primary worker of release 0.7.0
-    or earlier, which knows no batches, therefore answers that nothing has run. The commands then go
-    to that worker over gRPC.
+    Workers of 0.14.0 send and expect these bytes.
     """
 
     direct_sockets = 32
@@ -126,8 +124,8 @@ class MachineSender(Sender):
             return outcomes or []
 
         # The prefix is sent once more, as the batch's first command. It is not a valid command, so
-        # a primary worker, even of release 0.8.0, refuses it at once. That early answer shows that
-        # the batch is queued, and that the next batch cannot overtake it.
+        # the primary worker refuses it at once. That early answer shows that the batch is queued,
+        # and that the next batch cannot overtake it.
         first = await ask([self.socket_prefix, *commands])
         return Handed(first[1:], ask) if first else None
 

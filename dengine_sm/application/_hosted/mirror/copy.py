@@ -6,8 +6,8 @@ it. To *claim* a destination is to become its only mirror.
 `docs/reference/sql-tables.md` describes what users' SQL may rely on. The table `_mirror` has one
 row, with two further columns: `effect` has the id of the last effect in hexadecimal, and `details`
 has `Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`, where KIND
-is its purpose and HASH is `tag_of` its table. Release 0.10.0 refuses other keys in `details`, and
-ignores the column `warning`.
+is its purpose and HASH is `tag_of` its table. A mirror of 0.14.0 refuses other keys in
+`details`. A copy that 0.10.0 has created lacks the column `warning`.
 """
 
 import json
@@ -126,7 +126,7 @@ class Copy:
     def load(self) -> Details:
         """Read the position, the details and the warning that were last committed."""
         self.has_warning_column = "warning" in self.database.columns(ABOUT)
-        """Whether `_mirror` has the column `warning`, which release 0.10.0 did not create."""
+        """Whether `_mirror` has the column `warning`, which a copy of 0.10.0 lacks."""
         warning = "warning" if self.has_warning_column else "NULL"
         query = f"SELECT position, effect, machine, details, {warning} FROM {self._about}"
         [row] = self.database.run(query)
@@ -139,7 +139,7 @@ class Copy:
         return self.details
 
     def add_warning_column(self) -> None:
-        """Add the column `_mirror.warning`, which release 0.10.0 did not create.
+        """Add the column `_mirror.warning`, which a copy of 0.10.0 lacks.
 
         If a lock or logical replication prevents that for now, only log the reason.
         """

@@ -43,7 +43,10 @@ class Database(Protocol):
     types: Types
     most_columns: int
     widens_ints: bool
-    """Whether an int in an `int | float` column is written as an equal float, as 0.10.0 did."""
+    """Whether an int in an `int | float` column is written as an equal float.
+
+    The stored copies in PostgreSQL have such floats.
+    """
     altering_blocks_readers: bool
     is_pooled: bool
     """Whether the connection goes through a pooler, so that the lock of `claim` is held only during
