@@ -117,19 +117,16 @@ class ReportedOutcome(NamedTuple):
 
 
 class LeaseReport(NamedTuple):
-    """A node's request to take, renew or give up the task lease.
-
-    Release 0.9.0 sends neither `seen` nor `survived`.
-    """
+    """A node's request to take, renew or give up the task lease."""
 
     deaths: list[TaskDeaths]
     """The crash counts of tasks, to be stored in the row `TASK_DEATHS` if the request succeeds."""
     gives_up: bool
     replaces_ms: int
     """The end time of the stored lease that the node wants to take over; otherwise -1."""
-    seen: Sequence[TaskDeaths] = ()
+    seen: Sequence[TaskDeaths]
     """The crash counts that the row `TASK_DEATHS` had when the node made this request."""
-    survived: Sequence[Any] = ()
+    survived: Sequence[Any]
     """The keys of the tasks whose crash counts are lowered by one. The node had raised these counts
     in advance, and has since lost the lease without crashing.
     """

@@ -135,8 +135,7 @@ class Attempts:
             return ""
         return (
             f"lost the write lease {self._losses} times, because the node could not renew it for "
-            f"{self._silent_s:.1f} s, as when one call holds the GIL; nodes before 0.5.0 wait only "
-            f"{SILENT_S:g} s"
+            f"{self._silent_s:.1f} s, as when one call holds the GIL"
         )
 
 

@@ -19,7 +19,7 @@ from support.virtual_time import VirtualStore
 
 from dengine_sm import DeployPending, ManualClock, Rejected
 from dengine_sm._base.codec import encode
-from dengine_sm.application._containers.layout import TASK_DEATHS
+from dengine_sm.application._containers.layout import NODES, TASK_DEATHS
 from dengine_sm.application._internal import Limits, plan_of
 from dengine_sm.application._model import periodic, schema_agreement
 from dengine_sm.application._model.operations import result_of
@@ -154,6 +154,46 @@ async def test_a_version_waits_only_as_long_as_older_code_runs(cluster, ending):
     assert len(schema_agreement.live(state_of(ahead).rows)) == 1
 
 
+async def leave_a_short_offer(cluster, machine):
+    """Store the offer that a killed node of 0.3.0 leaves: only a time and the versions."""
+
+    def store(evaluation):
+        versions = schema_agreement.offer_of(machine)
+        evaluation.rows.update({NODES: encode({"killed": [evaluation.elapsed_ms, versions]})})
+
+    node = await cluster.start(machine)
+    await node._core.committer.evaluator._commit_maintenance(store)
+    await node.stop()
+
+
+@in_virtual_time
+async def test_a_stored_short_offer_holds_up_no_addition_and_no_schedule(cluster):
+    body = """
+            @every(timedelta(hours=1))
+            @command
+            def tick(self) -> None: ...
+    """
+    await leave_a_short_offer(cluster, release().Site)
+
+    node = await cluster.start(release(indexes=["name"], body=body).Site)
+
+    assert await indexes_in(node) == {"name"}
+    assert [*periodic.stored_in(state_of(node).rows)] == ["tick"]
+    assert not schema_agreement.offers(state_of(node).rows)["killed"].runs_jobs
+
+
+@in_virtual_time
+async def test_a_stored_short_offer_holds_up_a_drop_until_its_node_is_missed(cluster):
+    await leave_a_short_offer(cluster, release(body="    visits: int = 0").Site)
+
+    node = await cluster.start(release(bases=", dropped=['visits']").Site)
+    state = state_of(node)
+    assert "visits" in state.bind(state.rows).stored["fields"]
+    await until_async(lambda: "visits" not in state.bind(state.rows).stored["fields"])
+
+    assert "killed" not in schema_agreement.offers(state.rows)
+
+
 @in_virtual_time
 async def test_a_node_that_stops_withdraws_its_offer(cluster):
     staying, leaving = [await cluster.start(release().Site) for _ in range(2)]
@@ -259,7 +299,8 @@ async def take_over(cluster, code):
     """Start a node, and end the last runner's lease instead of waiting until it runs out."""
     node = await cluster.start(code.Site)
     holder, deaths = tasks_of(node).runner()[0], tasks_of(node).deaths()
-    await node._core.commit_own(TASK_REPORT + encode([holder, []]) + encode([deaths, True, 0]))
+    of_lease = [deaths, True, 0, [], []]
+    await node._core.commit_own(TASK_REPORT + encode([holder, []]) + encode(of_lease))
     return node
 
 

@@ -187,12 +187,9 @@ async def test_only_old_code_serves_after_a_late_bad_row(cluster, caplog):
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"))
-@pytest.mark.parametrize(
-    "commit", usually(["68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"], "7285cde")
-)
-async def test_calls_wait_for_a_host_of_an_earlier_release(tmp_path, host, log, commit):
+async def test_calls_wait_for_a_host_of_0_14(tmp_path, host, log):
     new = edited(NEW)
-    release = unpacked(tmp_path, commit)
+    release = unpacked(tmp_path, "63ffb0d")
     ask, noted = new.Shop.ask, f"RUNS.append(%r) or {ADDRESSES}"
     with LogServer(log, tmp_path) as server, ExitStack() as stack:
         words = [*release.python, "-c", f"{OLD}{SERVE}    sys.stdin.read()", server.url, FILL, "0"]

@@ -14,7 +14,6 @@ from support.applications import application_of, builder, node_of, program, rows
 from support.cli import cli, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.shared_nodes import Cluster
-from support.variants import usually
 
 from dengine_sm import Machine, ManualClock, Rejected, Secret, Timer, command, connect, query
 from dengine_sm.application._model import failed_timers
@@ -442,12 +441,10 @@ def look_with(release, source, location, *calls):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", usually(["601bf51", "117e0d6"], "601bf51"))
-def test_an_earlier_release_runs_a_crashed_timer_only_after_a_retry(tmp_path, commit):
-    release, data = unpacked(tmp_path, commit), tmp_path / "data"
+def test_release_0_14_runs_a_crashed_timer_only_after_a_retry(tmp_path):
+    release, data = unpacked(tmp_path, "63ffb0d"), tmp_path / "data"
     crash_shipping(data)
     assert look_with(release, shop_source(), data) == []
-    assert look_with(release, shop_source(""), data) == []  # it deletes the unused signature
 
     cli("timers", "retry", 1, "--target", data)
 
@@ -474,10 +471,10 @@ def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_4_0(tmp_path, request, monkeypatch):
+def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_14(tmp_path, request, monkeypatch):
     dsn = request.getfixturevalue("postgres_dsn")
     url = f"{dsn}{'&' if '?' in dsn else '?'}schema=s{uuid.uuid4().hex}"
-    release = unpacked(tmp_path, "117e0d6")
+    release = unpacked(tmp_path, "63ffb0d")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
     crash_shipping(url)
     with connect(broken := shop("1 / 0"), url) as app:

@@ -1,8 +1,6 @@
-"""The records of tasks and timers keep the forms that earlier releases store and return."""
+"""The records of tasks and timers keep the forms in which they are stored and returned."""
 
 from datetime import timedelta
-
-import pytest
 
 from dengine_sm import Machine, after_commit, command, task
 from dengine_sm._base.codec import encode
@@ -41,15 +39,12 @@ def test_a_program_can_keep_a_timer_in_a_field_of_tuples():
     assert repr([*bell.timers.values()]) == repr([*bell.paused])
 
 
-@pytest.mark.parametrize(
-    ("of_outcome", "of_lease"), [([], []), ([0], []), ([0, 1000], [[], []])], ids=str
-)
-def test_a_report_may_lack_its_newer_items(of_outcome, of_lease):
+def test_a_report_is_stored_in_arrays():
     bell = Bell()
     id = bell.ring()
     rows = bell.__scope__.rows
     deaths = [[[1000, 1], 2, 77]]
-    report = encode(["a", [[1, "OSError", *of_outcome]]]) + encode([deaths, False, 0, *of_lease])
+    report = encode(["a", [[1, "OSError", 0, 1000]]]) + encode([deaths, False, 0, [], []])
 
     Tasks(rows).report(TASK_REPORT + report, 0)
 

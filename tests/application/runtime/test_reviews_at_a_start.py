@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from support.applications import application_of, program, rows_of
+from support.applications import application_of, program
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
 from dengine_sm import Machine, after_commit, command, task
 from dengine_sm._base.codec import encode
-from dengine_sm.application._containers.layout import FINISHED_DROPS, TASK_TRACE
+from dengine_sm.application._containers.layout import FINISHED_DROPS
 from dengine_sm.application._model.task_records import PARKED, TASK_REPORT
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application.failures import SchemaError
@@ -182,17 +182,6 @@ async def test_a_quarantined_task_runs_at_once_only_if_it_was_edited(restart, ca
 
     assert delivered == (["letter"] if is_edited else [])
     assert ("is parked" in caplog.text) != is_edited
-
-
-async def test_a_start_deletes_the_trace_of_a_task_that_no_longer_exists(restart):
-    stray = TASK_TRACE + b"finished"
-    node = await restart(Outbox)
-    await change_rows(node, {stray: encode({})})
-    assert stray in rows_of(node)
-
-    node = await restart(Outbox)
-
-    assert stray not in rows_of(node)
 
 
 async def test_a_task_that_is_stored_after_the_start_wakes_the_runner(restart):

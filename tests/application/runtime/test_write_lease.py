@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -18,16 +19,17 @@ from support.applications import application_of
 from support.polling import until, until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.shared_nodes import Cluster
+from support.variants import usually
 from support.virtual_time import VirtualStore
 
-from dengine_sm import CommandFailed, connect
+from dengine_sm import connect
 from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.application._runtime import effects, write_lease
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.shared import SharedLog
 
-RELEASE_0_4_0 = "117e0d6"
+RELEASE_0_14_0 = "63ffb0d"
 LONG_S = 1.5 * write_lease.SILENT_S
 REPLAY = """
 import json, sys
@@ -127,7 +129,7 @@ def test_a_reservation_holds_only_for_the_turn_of_its_node():
     assert observed == [2.5, 0, 0]
 
 
-def test_release_0_4_0_applies_reservations_alike(tmp_path):
+def test_release_0_14_0_applies_reservations_alike(tmp_path):
     def effect(node, base, id):
         return next(effects.Effect(base, id, {b"key": id}, b"").entries(node))
 
@@ -139,7 +141,7 @@ def test_release_0_4_0_applies_reservations_alike(tmp_path):
     ]
     old, new = (
         release.run("-c", REPLAY, json.dumps([one.hex() for one in entries]))
-        for release in (unpacked(tmp_path, RELEASE_0_4_0), Release())
+        for release in (unpacked(tmp_path, RELEASE_0_14_0), Release())
     )
 
     assert (old.stderr, old.stdout.count("\n"), old.stdout.count("reserved")) == ("", 9, 6)
@@ -190,21 +192,14 @@ def beside(postgres_dsn, ranks_stall, tmp_path, monkeypatch):  # noqa: F811 - a 
     return beside
 
 
-def test_a_command_and_a_timer_that_hold_the_gil_commit(beside):
-    with beside(Release()) as game:
+@pytest.mark.parametrize("is_0_14", usually([False, True], False))
+def test_a_command_and_a_timer_that_hold_the_gil_commit(beside, tmp_path, is_0_14):
+    with beside(unpacked(tmp_path, RELEASE_0_14_0) if is_0_14 else Release()) as game:
         game.execute(Game.rank, LONG_S)
         assert len(attempts) <= 3
 
         game.execute(Game.rank_soon, LONG_S)
         until(lambda: game.query(Game.counts)[1] == 2)
-
-
-def test_beside_release_0_4_0_such_a_command_fails_with_the_cause(beside, tmp_path):
-    with beside(unpacked(tmp_path, RELEASE_0_4_0)) as game:
-        with pytest.raises(CommandFailed, match=r"lost the write lease 3 times.*holds the GIL"):
-            game.execute(Game.rank, 2 * write_lease.SILENT_S)
-
-        assert (len(attempts), game.query(Game.counts)[1]) == (3, 0)
 
 
 @pytest.fixture
@@ -230,6 +225,7 @@ async def test_a_command_that_keeps_losing_fails_alone(tmp_path, ranks_lose):
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
 
         assert [*map(type, outcomes)] == [type(None), CommitLogError, type(None)]
+        assert re.search("lost the write lease 3 times.*holds the GIL; nothing", str(outcomes[1]))
         assert await node.query(Game.counts) == (2, 0)
 
 

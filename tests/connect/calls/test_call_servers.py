@@ -134,10 +134,11 @@ async def test_a_batch_of_a_machine_runs_in_order(link_to):
     assert values_in(items) == [answer_of(1), answer_of(11), answer_of(111)]
 
 
-async def test_a_command_outside_a_batch_does_not_run(link_to):
+async def test_a_connection_with_commands_gets_no_query_thread(link_to):
     link = await link_to(Tally)
 
-    assert await link.send(Tally.add.to_bytes((1,), {})) == (Answer.NOT_RUN, b"")
+    await link.commit(adding(0))
+
     assert await link.ask(READ) == (Answer.APPLIED, answer_of(0))
     assert not query_thread._threads
 
