@@ -20,6 +20,8 @@ from support.postgres import new_server
 
 from dengine_sm._base.platform import signal_at_parent_death
 from dengine_sm.application._hosted.mirror import copy as copy_module
+from dengine_sm.application._hosted.mirror import postgres_url
+from dengine_sm.errors import ConfigError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt")]
 
@@ -102,19 +104,25 @@ def test_it_takes_the_urls_of_the_log(server, postgres, data, old, url, tmp_path
     assert postgres.sql(VISITS) == [(0,)]
 
 
-@pytest.mark.parametrize("password", ["a@b%z #", "only?libpq"])
-def test_a_password_may_be_raw(server, postgres, data, old, password):
-    as_role(server, postgres, password).once(data)
+def test_a_password_may_be_raw(server, postgres, data, old):
+    as_role(server, postgres, "a@b%z #").once(data)
 
     assert postgres.sql(VISITS) == [(0,)]
 
 
-def test_an_empty_parameter_overrides_its_variable(postgres, data, old, monkeypatch):
-    monkeypatch.setenv("PGOPTIONS", "-c default_transaction_read_only=on")
+def test_a_raw_question_mark_in_a_password_is_refused_as_by_the_log():
+    with pytest.raises(ConfigError, match="percent-encode a password") as refused:
+        postgres_url.parse("postgresql://me:top?hunter2@host/x")
 
-    Destination(f"{postgres.where}?options=", postgres.schema).once(data)
+    assert "hunter2" not in str(refused.value)
 
-    assert postgres.sql(VISITS) == [(0,)]
+
+def test_an_empty_parameter_leaves_its_variable_in_force(postgres, data, old, monkeypatch):
+    monkeypatch.setenv("PGOPTIONS", "-c misspelt=on")
+
+    output = Destination(f"{postgres.where}?options=", postgres.schema).once(data, code=3)
+
+    assert "misspelt" in output
 
 
 def test_a_misspelt_parameter_is_named(postgres, data, old):

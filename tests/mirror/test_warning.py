@@ -1,4 +1,4 @@
-"""The column `_mirror.warning` for removed fields, and copies that 0.10.0 writes too."""
+"""The column `_mirror.warning` for removed fields, and copies that other releases wrote."""
 
 import re
 
@@ -194,18 +194,18 @@ def test_a_reader_delays_only_the_new_column(postgres, data, old):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sqlite._CAN_DROP_COLUMNS, reason="0.10.0 needs a newer SQLite")
-def test_each_release_resumes_the_copy_of_the_other(copy, data, tmp_path_factory):
-    def mirror_of_0_10():
+def test_a_copy_of_0_10_is_resumed_in_turns_with_0_14(copy, data, tmp_path_factory):
+    def mirror_of(commit):
         words = *copy.words, "--target", data, "--once"
-        release.run("-m", "dengine_sm.cli", *words).check_returncode()
+        unpacked(scratch, commit).run("-m", "dengine_sm.cli", *words).check_returncode()
 
-    release = unpacked(tmp_path_factory.mktemp("release"), "d7f0e3a")
+    scratch = tmp_path_factory.mktemp("release")
     code = shop("notes: Table[int, str]; amounts: list[int | float]")
     served(code, data, "self.notes.add('a'); self.notes.add('b'); self.amounts = [2**60]")
-    mirror_of_0_10()
+    mirror_of("d7f0e3a")
     copy.sql("UPDATE notes SET value = 'not copied again' WHERE key = 1")
 
-    for text, run in [("c", lambda: copy.once(data)), ("d", mirror_of_0_10)] * 2:
+    for text, run in [("c", lambda: copy.once(data)), ("d", lambda: mirror_of("63ffb0d"))] * 2:
         served(code, data, f"self.notes[2] = {text!r}")
         run()
 

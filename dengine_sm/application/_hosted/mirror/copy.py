@@ -83,8 +83,7 @@ class Copy:
         except BusyError:
             is_taken = True
         if is_taken:
-            text = "has another mirror, or a pooler has kept the session of one from 0.10.0"
-            raise BusyError(f"{database.name}: {text}", is_lasting=True)
+            raise BusyError(f"{database.name}: has another mirror", is_lasting=True)
 
         if not self._exists():
             columns = _ABOUT_COLUMNS.format(time=database.types.get("datetime", ["text"])[0])

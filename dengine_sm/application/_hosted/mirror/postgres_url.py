@@ -2,10 +2,9 @@
 
 import re
 from typing import NamedTuple
-from urllib.parse import unquote
 
 import psycopg
-from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.conninfo import make_conninfo
 
 from dengine_sm._base import postgres_dsn
 from dengine_sm._base.log_once import warn_once
@@ -15,11 +14,6 @@ from dengine_sm.errors import ConfigError
 
 _DEFAULTS = """fallback_application_name='dengine-sm mirror' target_session_attrs=read-write
     connect_timeout=10 keepalives_idle=5 keepalives_interval=2 tcp_user_timeout=15000"""
-_SCHEMA = re.compile("(?<=[?&])schema=([^&]*)&?")
-_EMPTIED = re.compile("[?&](options|passfile|sslcert|sslkey|sslrootcert|sslcrl)=(?![^&])")
-"""Matches a URL parameter with an empty value. A `postgres` log ignores it, but the mirror of
-release 0.10.0 let it override a `PG*` environment variable, and so does this one.
-"""
 _WRONG_SETTING = re.compile("unrecognized configuration parameter|cannot be changed")
 _REFUSED_LOGIN = re.compile(
     "password|authentication|pg_hba|does not exist|denied|invalid|private key"
@@ -43,31 +37,14 @@ def parse(url: str) -> Url:
         options = postgres_dsn.options_of(url)
         log_servers = postgres_dsn.servers_of(options["dsn"]).values()
     except ConfigError as exc:
-        return _parse_with_libpq(url, str(exc).removeprefix("log.options.dsn: "))
+        refusal = str(exc).removeprefix("log.options.dsn: ")
+        raise ConfigError(_failure(refusal, url)) from None
 
-    overrides = dict.fromkeys(_EMPTIED.findall(url), "") | {"target_session_attrs": "read-write"}
+    overrides = {"target_session_attrs": "read-write"}
     servers = [
         server | overrides | {"host": postgres_dsn.host_of(server)} for server in log_servers
     ]
     return Url(url, options.get("schema", "mirror"), options.get("pgbouncer", False), servers)
-
-
-def _parse_with_libpq(url: str, refusal: str) -> Url:
-    """Read a URL that a `postgres` log refuses, but the mirror of release 0.10.0 accepted.
-
-    An example is a URL with an unescaped `?` in its password. If libpq cannot read the URL either,
-    raise a `ConfigError` with `refusal`, the log's reason.
-    """
-    address = _SCHEMA.sub("", url).partition("://")[2]
-    try:
-        given = conninfo_to_dict(f"postgresql://{address}", client_encoding="UTF8")
-    except (psycopg.Error, UnicodeError):
-        raise ConfigError(_failure(refusal, url)) from None
-
-    schemas = _SCHEMA.findall(url) or ["mirror"]
-    return Url(
-        url, unquote(schemas[-1]), False, [{key: str(value) for key, value in given.items()}]
-    )
 
 
 def connect(url: Url) -> psycopg.Connection:
