@@ -86,8 +86,6 @@ class Rows:
             return NotImplemented
         return self._copy() == (other._copy() if isinstance(other, Rows) else other)
 
-    __hash__ = object.__hash__  # hashable by identity, as in earlier releases
-
     def __deepcopy__(self, memo: dict[int, Any]) -> Selected:
         return deepcopy(self._copy(), memo)
 
@@ -276,8 +274,6 @@ class _SetLike(_View[T]):
         if isinstance(other, Set | _SetLike):
             return self._plain() == (other._plain() if isinstance(other, _SetLike) else other)
         return super().__eq__(other)
-
-    __hash__ = Rows.__hash__
 
 
 class SelectedKeys(_Iterator[K], _SetLike[K]):

@@ -131,6 +131,14 @@ def test_a_view_continues_as_a_generator_does(name, count, caplog):
     assert caplog.text.count("a second loop over one keys()") == is_warning
 
 
+def test_what_compares_by_its_rows_has_no_hash():
+    selection = shop_of(2).orders.range()
+
+    for rows in (selection, selection.keys(), selection.values(), selection.items()):
+        with pytest.raises(TypeError, match="unhashable"):
+            hash(rows)
+
+
 def test_a_key_is_in_a_slice_as_in_its_selection():
     first = odd(shop_of(8))[:2]
 

@@ -385,6 +385,12 @@ def test_parts_that_do_not_combine_are_refused(source, message):
         program(PRELUDE, source, "class Site(A, B, Machine): ...")
 
 
+@pytest.mark.parametrize("member", ["x = 1", "def x(self): ..."])
+def test_a_later_version_cannot_hide_a_field(member):
+    with pytest.raises(TypeError, match=r"New\.x: is a field of Old"):
+        program("class Old(Machine): x: int = 0", f"class New(Old, version=2):\n    {member}")
+
+
 def site_with(attribute, statements, shown="self.x"):
     """Return a machine whose mixin has an attribute; its command reaches some statements."""
     mixin = f"class Mixin:\n    {attribute}\n    def step(self, k):\n        {statements}"
