@@ -66,6 +66,11 @@ BOTH = "['1 Elm', '2 Oak']"
 DROP = "name: str", "name: str; __dropped__ = ('street',)"
 
 
+def other_than_no_fills(warnings):
+    """Leave out the warning that each migration without `fills` gets."""
+    return [warning for warning in warnings if "has no fills" not in warning]
+
+
 def edited(text, *edits):
     """Return a program, after replacing the first text of each pair by the second."""
     for old, new in edits:

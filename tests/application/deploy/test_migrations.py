@@ -16,6 +16,7 @@ from support.migrations import (
     SPLIT,
     STREETS,
     edited,
+    other_than_no_fills,
     plan,
     plan_words,
     served,
@@ -444,20 +445,23 @@ def test_a_failure_shows_no_secret(tmp_path, caplog, field, value, parameters, p
     assert "hush" not in text + caplog.text
 
 
-@pytest.mark.parametrize(("field", "code"), [("street", 1), ("name", 0)])
-def test_plan_warns_if_a_migration_reads_a_secret(tmp_path, field, code):
+@pytest.mark.parametrize(("field", "count"), [("street", 1), ("name", 0)])
+def test_plan_warns_if_a_migration_reads_a_secret(tmp_path, field, count):
     served(edited(OLD, (f"{field}: str", f"{field}: Annotated[str, Secret]")), tmp_path, FILL)
 
-    found = plan(edited(NEW), tmp_path, "--fail-on-warning", code=code)
+    found = plan(edited(NEW), tmp_path)
 
     assert (
-        found["warnings"]
-        == ["split reads a Secret of customers; mark each field that gets its values"] * code
+        other_than_no_fills(found["warnings"])
+        == ["split reads a Secret of customers; mark each field that gets its values"] * count
     )
 
 
+FILLS = '("customers.street")', '("customers.street", fills="addresses")'
+
+
 def test_plan_measures_the_pause_which_is_no_warning(data):
-    new = edited(NEW, (MOVE, "__import__('time').sleep(0.02)"))
+    new = edited(NEW, FILLS, (MOVE, f"__import__('time').sleep(0.02); {MOVE}"))
 
     found = plan(new, data, "--fail-on-warning")
 
@@ -502,9 +506,9 @@ def test_a_chain_that_skips_a_migration_warns_until_it_is_edited(tmp_path, caplo
         "self.price[key] = int(old) * 100", "self.to_euros(key, int(old) * 100)"
     )
 
-    [warning] = plan(shop(EUROS), tmp_path)["warnings"]
+    [warning] = other_than_no_fills(plan(shop(EUROS), tmp_path)["warnings"])
     assert re.match("to_cents runs, but to_euros does not.*self.to_euros", warning)
-    assert not plan(shop(calling), tmp_path)["warnings"]
+    assert not other_than_no_fills(plan(shop(calling), tmp_path)["warnings"])
 
     caplog.clear()
     served(shop(EUROS), tmp_path)
@@ -514,8 +518,9 @@ def test_a_chain_that_skips_a_migration_warns_until_it_is_edited(tmp_path, caplo
 def test_a_migration_that_the_data_has_been_through_gives_no_warning(data):
     moves = "@migration('visits')\n    def move(self, old: int): ..."
     served(edited(OLD, (VISITS, moves)), data)
+    new = edited(NEW, (VISITS, ""), (SPLIT, f"{SPLIT}    {moves}"), FILLS)
 
-    assert not plan(edited(NEW, (VISITS, ""), (SPLIT, f"{SPLIT}    {moves}")), data)["warnings"]
+    assert not plan(new, data)["warnings"]
 
 
 def test_data_that_is_older_than_the_migrated_field_gives_a_warning(tmp_path):
@@ -528,7 +533,7 @@ def test_data_that_is_older_than_the_migrated_field_gives_a_warning(tmp_path):
 
 
 def test_a_field_of_the_old_type_that_the_data_lacks_gives_a_warning(data, caplog):
-    new = edited(NEW, ("street: str", "street: str; nmae: str = ''"))
+    new = edited(NEW, FILLS, ("street: str", "street: str; nmae: str = ''"))
 
     [warning] = plan(new, data)["warnings"]
     caplog.clear()
@@ -552,7 +557,7 @@ def test_plan_warns_if_a_migration_reads_a_secret_string_of_pydantic(tmp_path):
     served(shop("a: list[SecretStr]", records), tmp_path)
     new = shop("@migration('a')\n        def move(self, old: SecretStr): ...", records)
 
-    assert "move reads a Secret" in plan(new, tmp_path)["warnings"][0]
+    assert "move reads a Secret" in plan(new, tmp_path)["warnings"][-1]
 
 
 def test_a_retyped_field_of_a_record_is_told_to_get_a_default(data):
