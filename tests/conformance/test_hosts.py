@@ -288,8 +288,7 @@ def findings_of(plugin, directory, *steps):
         trial = StoreTrial(StoreSubject(lambda name: plugin(directory / name)), profile, directory)
         new = partial(StoreLife, trial, True)
     else:
-        is_tolerated = plugin in (NeverSyncs, Walks, IsEmptyWithoutItsDisk)
-        trial = BaseTrial("standard" if is_tolerated else "quick", directory)
+        trial = BaseTrial("quick", directory)
         new = partial(TargetLife, trial, lambda name: plugin(f"x://{directory}/{name}"), str)
     asyncio.run(run_life(trial, new, [*map(Step, steps)]))
     return [*trial.findings.values()]
@@ -338,6 +337,28 @@ def test_a_step_finds_a_harmful_plugin(plugin, step, found, tmp_path, monkeypatc
 @pytest.mark.slow
 def test_a_target_that_raises_in_an_outage_passes(tmp_path):
     assert findings_of(SqliteTarget, tmp_path, "outage") == []
+
+
+@pytest.mark.slow
+def test_a_missing_sync_is_found_without_strace(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    (finding,) = findings_of(NeverSyncs, tmp_path, "disturb create fill")
+
+    assert finding.expected == "an fsync"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("plugin", "is_sync_seen"), [(Files, True), (SqliteTarget, False)])
+def test_a_sync_that_the_kit_cannot_see_is_not_tested(plugin, is_sync_seen, tmp_path):
+    trial = BaseTrial("quick", tmp_path)
+    new = partial(TargetLife, trial, lambda name: plugin(f"x://{tmp_path}/{name}"), str)
+
+    asyncio.run(run_life(trial, new, [Step("disturb create fill")]))
+
+    left_out = [part["what"] for name, part in trial.properties if name == "not_tested"]
+    assert not trial.findings
+    assert left_out == ([] if is_sync_seen else ["that create syncs, because the kit sees no sync"])
 
 
 @pytest.mark.slow

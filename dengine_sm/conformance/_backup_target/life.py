@@ -27,7 +27,7 @@ from dengine_sm.conformance._harness.history import Note, Step, draw_history
 from dengine_sm.conformance._hosts.agent import Agent, digest
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
-from dengine_sm.conformance._hosts.tripwire import lacks_sync
+from dengine_sm.conformance._hosts.tripwire import is_sync_or_request, lacks_sync
 from dengine_sm.conformance._log_store.trial import random_name, together
 
 _STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}
@@ -235,8 +235,7 @@ class TargetLife(Life):
     async def outage(self) -> None:
         """Call the target's methods while all I/O fails, so that the target's own retries fail too.
 
-        Each call must raise or give the true answer, and must not hide the outage. The profile
-        `quick` tolerates an empty `list` while the directory seems to have vanished.
+        Each call must raise or give the true answer, and must not hide the outage.
         """
         await self._expect_create(self.witness, "kept", b"x")
         for *codes, methods in _OUTAGES:
@@ -268,13 +267,7 @@ class TargetLife(Life):
 
         observed = "it returns, and has had no effect" if answer == "done" else answer
         what = f"{method}() hides an outage"
-        if answer == [] and errno.ENOENT in codes and self.trial.profile == "quick":
-            # A target that lists nothing for a vanished directory passed in release 0.4.0, so the
-            # default profile does not fail it.
-            what = "outages: list() is empty if the directory vanishes, as on an unmounted disk"
-            self.trial.partly_tested(what, "use the profile standard")
-        else:
-            require(what, answer in (None, true_answer), "TargetUnavailableError", observed)
+        require(what, answer in (None, true_answer), "TargetUnavailableError", observed)
 
         await self._expect_delete(self.witness, name)
 
@@ -317,13 +310,8 @@ class TargetLife(Life):
             return str(await host.ask("call", "create", name, theirs))
 
         attempt = await disturbed("create", name, ours, rival=rival, may_raise=_EXISTS)
-        if attempt.has_returned and lacks_sync(attempt.operations):
-            # A target that syncs no file passed in release 0.4.0, so the default profile does not
-            # fail it.
-            is_tolerated = self.trial.profile == "quick"
-            require("the file of a new object", is_tolerated, "an fsync", attempt.operations)
-            what = "durability: create syncs no file, so a power failure can lose objects"
-            self.trial.partly_tested(what, "use the profile standard")
+        if attempt.has_returned:
+            self._require_sync(attempt.operations)
 
         # The rival must find the name taken if the call has returned. That also holds if the call
         # raised `ObjectExistsError` before the rival began: the target has then retried by itself,
@@ -332,6 +320,14 @@ class TargetLife(Life):
             expect("a rival's create of a name that is taken", _EXISTS, attempt.rival)
 
         self._objects[name] = digest(theirs if attempt.rival == "done" else ours)
+
+    def _require_sync(self, operations: Sequence[str]) -> None:
+        """Fail a `create` that has certainly synced nothing, and report one that may not have."""
+        require("the file of a new object", not lacks_sync(operations), "an fsync", operations)
+
+        if not any(map(is_sync_or_request, operations)):
+            what = "that create syncs, because the kit sees no sync"
+            self.trial.partly_tested(what, "follow the target's system calls with strace")
 
     async def _create_beside(self, disturbed: Disturbed, name: str, other: str) -> None:
         """Inject a fault into a `create`, while a second caller creates another object.

@@ -89,9 +89,10 @@ class _LifeTests:
         `ObjectMissingError`, and a `create` or `delete` that returns without effect all fail the
         check.
 
-        Only `standard` and `deep` fail a target that publishes a file without any sync, that hides
-        a single I/O error in a glob or `os.walk`, or that lists nothing for a directory that has
-        vanished.
+        So does a target that publishes a file without any sync, or that hides a single I/O error in
+        a glob or `os.walk`. The kit sees only the syncs that Python code makes. If `create` shows
+        neither a sync nor a request to a server, as on SQLite, its durability is reported as not
+        tested.
         """
         hide = partial(
             without_secrets, url=request.config.getoption("--dengine-sm-backup-target", "") or ""

@@ -30,7 +30,7 @@ from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
 from dengine_sm.conformance._harness.own_starts import own_start
 from dengine_sm.conformance._hosts.agent import Agent
 from dengine_sm.conformance._hosts.host import Host, HostDiedError
-from dengine_sm.conformance._hosts.tripwire import NETWORK, WALK, points_for
+from dengine_sm.conformance._hosts.tripwire import NETWORK, points_for
 from dengine_sm.kv import Put, encode_command
 
 _REPEATED = ("in doubt", "refused")
@@ -228,14 +228,6 @@ class Life:
                 await scenario(partial(self._attempt, fault, -1, operations))
 
         points = points_for(fault, operations)
-        if fault == "fail" and WALK in operations and self.trial.profile == "quick":
-            # `os.walk` and globs swallow the errors of `scandir`. A plugin that hides errors in
-            # this way passed the kit of release 0.4.0, so the default profile does not fail it.
-            points = [point for point in points if operations[point] != WALK]
-            self.trial.partly_tested(
-                "errors that a glob or os.walk hides", "use the profile standard"
-            )
-
         is_costly |= self._is_opaque or any(
             operation.startswith((*NETWORK, "select.")) for operation in operations
         )

@@ -55,11 +55,7 @@ def _qualified(table: dict[str, str]) -> set[str]:
     return {f"{module}.{name}" for module, names in table.items() for name in names.split()}
 
 
-WALK = "walk.scandir"
-"""The name under which a `scandir` is recorded if `os.walk` or a glob has called it. It has a name
-of its own because these callers swallow its errors.
-"""
-_MAY_FAIL = {*_qualified(_FALLIBLE), WALK}
+_MAY_FAIL = _qualified(_FALLIBLE)
 _OPERATIONS = _MAY_FAIL | _qualified(_OTHERS)
 _LOOKS = {"posix.stat", "posix.lstat"}
 """The `stat` calls, which the kit makes fail only during a simulated outage of all I/O
@@ -157,9 +153,6 @@ def _io_operation(
     if caller.startswith(_NOT_THE_PLUGIN) or _is_in_memory(name, owner):
         return ""
 
-    if name == "posix.scandir" and caller.partition(".")[0] in ("os", "glob", "pathlib"):
-        return WALK
-
     with suppress(OSError, ValueError):
         if name == "io.write" and syncs_each_write(owner.fileno()):
             return "posix.fdatasync"
@@ -213,6 +206,11 @@ def points_for(fault: str, operations: Sequence[str]) -> list[int]:
     ]
     # A stall takes seconds, so it is injected only at the last position.
     return points[-1:] if fault == "stall" else points
+
+
+def is_sync_or_request(operation: str) -> bool:
+    """Tell whether an I/O operation syncs a file, or leaves durability to a server."""
+    return operation.endswith("sync") or operation.startswith((*NETWORK, "select."))
 
 
 def lacks_sync(operations: Sequence[str]) -> bool:
