@@ -161,7 +161,8 @@ class Output:
         count = len(self._reporter.promises)
         outcomes = {row["clause"]: row["outcome"] for row in result["clauses"]}
         if result["verdict"] == "passed":
-            return "verdict: passed"
+            names = ", ".join(result["not_tested"])
+            return f"verdict: passed (not tested: {names})" if names else "verdict: passed"
         if failed := [clause for clause in outcomes if outcomes[clause] == "failed"]:
             return f"verdict: failed ({', '.join(failed)})"
         if (result["exercised"] or {}).get("accepted") == 0:

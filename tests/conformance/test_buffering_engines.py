@@ -22,6 +22,15 @@ from dengine_sm.conformance._suite import CHECKS
 
 pytestmark = pytest.mark.slow
 
+IDLE_CHECKS = """
+from dengine_sm.conformance._harness import skips
+
+def pytest_pyfunc_call(pyfuncitem):
+    if pyfuncitem.function.clause == "APPLY-3":
+        skips.%s("no write fails", "make one fail")
+    return True
+"""
+
 
 @pytest.fixture
 def failure_of(tmp_path, fork_server):
@@ -89,5 +98,24 @@ def test_a_chunk_that_cannot_be_made_to_fail_is_not_tested_on_rocksdb(tmp_path):
     assert '<div class="outcome">not tested</div>' in (tmp_path / "page.html").read_text()
 
     (clause,) = json.loads((tmp_path / "report.json").read_text())["clauses"]
-    assert clause["outcome"] == "not bound"  # with "skipped", the verdict would be `incomplete`
+    assert clause["outcome"] == "skipped"
     assert "apply_chunk() does not fail" in clause["not_tested"][0]["what"]
+
+
+@pytest.mark.parametrize(
+    ("skip", "verdict"),
+    [
+        ("not_injected", "passed (not tested: APPLY-3)"),
+        ("not_tested", "incomplete (1 of 26 clauses not tested)"),
+    ],
+)
+def test_the_verdict_names_a_fault_that_was_not_injected(tmp_path, skip, verdict):
+    (tmp_path / "idle_checks.py").write_text(IDLE_CHECKS % skip)
+    options = "--json report.json --report page.html -- -p idle_checks"
+
+    output = run(f"dengine-sm conformance memory {options}", tmp_path).stdout
+
+    result = json.loads((tmp_path / "report.json").read_text())
+    assert output.endswith(f"verdict: {verdict}\n")
+    assert (result["verdict"], result["not_tested"]) == (verdict.split()[0], ["APPLY-3"])
+    assert "<dt>not tested</dt><dd>APPLY-3</dd>" in (tmp_path / "page.html").read_text()

@@ -32,5 +32,6 @@ def not_injected(reason: str, remedy: str) -> NoReturn:
     """Skip the running check as not tested, because the kit's fault never reached the plugin.
 
     The verdict can still be `passed`, since the author can supply nothing that would help the kit.
+    The verdict then names the clause as not tested.
     """
     not_tested(NOT_INJECTED + reason, remedy)
