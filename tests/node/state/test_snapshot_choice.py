@@ -106,7 +106,7 @@ async def test_a_snapshot_of_an_unlisted_version_is_named_but_not_loaded(tmp_pat
     await fill(tmp_path, 2)
     manager = await manager_of(in_memory(2, readable_formats=[]))
 
-    with pytest.raises(DataLossError, match="A snapshot has format 'wallet/1': list it"):
+    with pytest.raises(StorageFormatError, match="'wallet/1', which 'wallet/2' does not list"):
         await manager.open()
 
 

@@ -10,7 +10,7 @@ from support.counter import InMemory
 from support.polling import until_async
 from support.wallets import crash, node_of, rows, total, wallet
 
-from dengine_sm import DataLossError, Survives
+from dengine_sm import Survives
 from dengine_sm._admin import recover
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import SnapshotError, StorageFormatError, UpgradeRequiredError
@@ -22,6 +22,7 @@ from dengine_sm.node._upgrade import Upgrade
 
 both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 ROWS = [[5000, "wallet/1"], [7, "wallet/2"]]
+UNLISTED = "'wallet/1', which 'wallet/2' does not list in readable_formats"
 
 
 def by_format(_, entry):
@@ -111,7 +112,7 @@ async def test_the_next_start_finishes_an_interrupted_upgrade(tmp_path, survives
 async def test_the_old_version_starts_after_an_upgrade_that_could_not_load(tmp_path):
     await purged(wallet(1), tmp_path)
 
-    with pytest.raises(DataLossError, match="'wallet/1': list it in readable_formats"):
+    with pytest.raises(StorageFormatError, match=UNLISTED):
         await run(wallet(2, readable_formats=()), tmp_path)
 
     assert len(await run(wallet(1), tmp_path)) == 3
@@ -131,13 +132,24 @@ async def test_a_listed_snapshot_that_does_not_load_causes_no_replay(tmp_path):
     assert await run(wallet(1), tmp_path) == ROWS[:1]
 
 
-async def test_a_state_of_an_unlisted_version_is_rebuilt(tmp_path, caplog):
-    await run(wallet(1, Survives.KILL), tmp_path, b"5000", b"7")
+@both
+@pytest.mark.parametrize("is_killed", [False, True])
+@pytest.mark.parametrize("next_version", [1, 2])
+async def test_the_commands_of_an_unlisted_version_are_not_replayed(
+    tmp_path, survives, is_killed, next_version
+):
+    async with node_of(wallet(1, survives), tmp_path) as node:
+        await node.propose(b"5000")
+        if is_killed:
+            await crash(node)
 
-    observed = await run(wallet(2, Survives.KILL, readable_formats=()), tmp_path)
+    with pytest.raises(StorageFormatError, match=UNLISTED):
+        await run(wallet(2, survives, readable_formats=()), tmp_path)
 
-    assert observed == [[7, "wallet/1"]]
-    assert "readable_formats does not list that version" in caplog.text
+    # Only a replay would let version 2 reject the command, and none is needed unless it was lost.
+    needs_replay = is_killed and survives is Survives.NOTHING
+    rules = {"accepts": by_format} if needs_replay else {}
+    assert await run(wallet(next_version, survives, **rules), tmp_path) == ROWS[:1]
 
 
 async def test_an_unlisted_state_is_used_if_nothing_can_rebuild_it(tmp_path, caplog):
