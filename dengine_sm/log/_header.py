@@ -1,8 +1,8 @@
 """The header of a shared log, which says whose data it holds, and for which setting it was created.
 
-The header is a `state` record, which earlier releases ignore. The first header after the newest
-published snapshot counts, so the log's order decides between nodes that start together. Nodes
-repeat the header after each snapshot mark, because the records before a snapshot get trimmed.
+The header is a `state` record. The first header after the newest published snapshot counts, so the
+log's order decides between nodes that start together. Nodes repeat the header after each snapshot
+mark, because the records before a snapshot get trimmed.
 
 A *seed* is a run of `dengine-sm move` or `cluster seed`, which fills a new log with a snapshot. The
 header has three fields:
@@ -10,7 +10,8 @@ header has three fields:
     name     the snapshot format up to its slash, such as `machine Shop` or `kv`; for a custom
              machine without a format, `class NAME`
     place    a setting that suggests separate data, such as `search_path=staging`; or empty
-    origin   what began the log: `node`, `seed`, or `earlier` for a release without headers
+    origin   what began the log: `node`, `seed`, or `earlier` if it had data before its header,
+             as the logs that 0.4.0 began have
 """
 
 from __future__ import annotations
@@ -39,7 +40,6 @@ class MachineDescription:
     formats: Sequence[str]
     """The snapshot formats that the machine reads; it writes the first one."""
     class_name: str
-    is_strict: bool = False
     may_create: bool = True
     start_timeout_s: float | None = None
     """How long its node waits for the servers at a start; None for the log's usual timeout."""
@@ -70,9 +70,9 @@ class Found(NamedTuple):
 
     header: Header | None
     first_format: str
-    """The snapshot format in the first `format` record that was read; empty without one. Release
-    0.4.0 writes such a record and no header, so this format tells which application a log of that
-    release belongs to.
+    """The snapshot format in the first `format` record that was read; empty without one. A log
+    that 0.4.0 wrote has such a record and no header, so this format tells which application that
+    log belongs to.
     """
     is_empty: bool
     """Whether there is neither a snapshot nor a record of a node."""
@@ -177,15 +177,16 @@ def check_name(header: Header, machine: MachineDescription, store: LogStore, for
     warn_once("dengine_sm.log", "%s", text)
 
 
-def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> None:
+def check_place(header: Header, store: LogStore) -> None:
     """Refuse to open a log with a setting that suggests that the user expects other data.
 
     For example, the log was created with `search_path=staging`, and this process has
     `search_path=production`, which selects the same log. That setting is called the *place*.
 
-    If only the process or only the header has a place, both may mean the same data, so this only
-    warns unless `is_strict` is set. If a release without headers has created the log, this always
-    only warns.
+    The places also differ if only the process or only the header has one.
+
+    For a log that 0.4.0 began, this only warns. Its header has the place of whichever process added
+    the header later, so a refusal could lock out the log's owner.
 
     Raises:
         ConfigError: the places differ.
@@ -194,16 +195,18 @@ def check_place(header: Header, store: LogStore, *, is_strict: bool = False) -> 
         return
 
     is_earlier = header.origin == Origin.EARLIER
+    sharing = f"give this URL {header.place}"
+    if not header.place:
+        sharing = f"remove {_setting(place)} from this URL"
+
     text = (
         f"{store.name} {'is also used' if is_earlier else 'was created'} with "
         f"{header.place or 'no ' + _setting(place)}, but this URL has "
         f"{place or 'no ' + _setting(header.place)}, which selects the same log. For separate "
-        f"data, {own_log_hint(store)}; to share the data, give all processes the same setting"
+        f"data, {own_log_hint(store)}; to share the data, {sharing}"
     )
-    if place and header.place and not is_earlier:
+    if not is_earlier:
         raise ConfigError(text)
-    if is_strict and not is_earlier:
-        raise ConfigError(f"{text} (refused because of strict=True)")
 
     warn_once("dengine_sm.log", "%s", text)
 

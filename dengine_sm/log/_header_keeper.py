@@ -57,7 +57,7 @@ class HeaderKeeper:
                 header = found.header or _header.header_for(found, machine, store, format)
                 _header.check_name(header, machine, store, format)
                 if found.header:
-                    _header.check_place(header, store, is_strict=machine.is_strict)
+                    _header.check_place(header, store)
                     self.header = header
                     return
 

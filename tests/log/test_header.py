@@ -176,22 +176,29 @@ async def test_the_place_outlasts_the_trimming_of_the_log(site):
     assert site.headers() < 4
 
 
-@pytest.mark.parametrize(("first", "second"), [("", "staging"), ("production", "")])
-async def test_a_place_on_one_side_only_is_a_warning(site, caplog, first, second):
+@pytest.mark.parametrize(
+    ("first", "second", "way_out"),
+    [
+        ("", "staging", "remove search_path from this URL"),
+        ("production", "", "give this URL search_path=production"),
+    ],
+)
+async def test_a_place_on_one_side_only_is_refused(site, first, second, way_out):
     await site.start_and_stop(Books, first)
-    await site.start_and_stop(Books, second)
 
-    assert "no search_path" in caplog.text
-    with pytest.raises(ConfigError, match="strict=True"):
-        await site.start_and_stop(StrictBooks, second)
+    with pytest.raises(ConfigError, match=f"no search_path.*to share the data, {way_out}$"):
+        await site.start_and_stop(Books, second)
+
+    await site.start_and_stop(Books, first)
 
 
-async def test_a_log_of_an_earlier_release_only_warns(site, caplog):
+async def test_a_log_that_was_begun_without_a_header_only_warns(site, caplog):
     await site.start_and_stop(Books, has_headers=False)
     await site.start_and_stop(Books, "production", create=False)
     assert "of its own" not in caplog.text
 
-    await site.start_and_stop(StrictBooks, "staging")
+    await site.start_and_stop(Books, "staging")
+    await site.start_and_stop(Books)
     await site.start_and_stop(Tickets, "production")
 
     assert "is also used with search_path=production" in caplog.text

@@ -246,11 +246,10 @@ class LogFollower:
         _header.refuse_empty(lookup, store)
         if lookup.header is not None:
             name = self._machine.data_name
-            is_strict = self._machine.__is_strict__
             machine = _header.MachineDescription([application_format(name)], name)
             format = published[0].metadata.format if published else ""
             _header.check_name(lookup.header, machine, store, format)
-            _header.check_place(lookup.header, store, is_strict=is_strict)
+            _header.check_place(lookup.header, store)
 
     async def _load(
         self, manifest: SnapshotManifest, published: list[Published]
