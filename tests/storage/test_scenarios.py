@@ -1,6 +1,7 @@
 """The first finding for an engine names the wrong call, its history and the author's line."""
 
 import re
+import threading
 from contextlib import closing
 
 import pytest
@@ -36,6 +37,51 @@ class OnePage(DictEngine):
     class View(DictView):
         def scan(self, start, stop):
             return [*super().scan(start, stop)][:2000]
+
+
+class NeedsRows(DictEngine):
+    def write(self, rows):
+        self.last_key = max(rows)
+        super().write(rows)
+
+
+class IgnoresAnEmptyRange(DictEngine):
+    class View(DictView):
+        def scan(self, start, stop):
+            return super().scan(start, None if start == stop else stop)
+
+
+class StripsValues(DictEngine):
+    def write(self, rows):
+        super().write({key: value and value.strip() for key, value in rows.items()})
+
+
+class PadsKeys(DictEngine):
+    def write(self, rows):
+        super().write({key.rstrip(b" "): value for key, value in rows.items()})
+
+
+class SharesOneTransaction(DictEngine):
+    def view(self):
+        view = super().view()
+        self.views = [*getattr(self, "views", ()), view]
+        view.close = self.end_transaction
+        return view
+
+    def end_transaction(self):
+        for view in self.views:
+            view.rows = self.rows
+
+
+class StaysInOneThread(DictEngine):
+    def open(self):
+        self.thread = threading.current_thread()
+        super().open()
+
+    def write(self, rows):
+        if threading.current_thread() is not self.thread:
+            raise RuntimeError("another thread")
+        super().write(rows)
 
 
 class NoView(DictEngine):
@@ -80,22 +126,41 @@ def test_a_sound_engine_passes():
     check(OnDisk, is_thorough=True)
 
 
+@pytest.mark.parametrize(
+    "engine",
+    [
+        Strict,
+        Cursor,
+        Unique,
+        NeedsRows,
+        IgnoresAnEmptyRange,
+        StripsValues,
+        PadsKeys,
+        SharesOneTransaction,
+    ],
+)
+def test_a_node_refuses_an_engine_whose_mistake_is_cheap_to_find(engine):
+    with pytest.raises(PluginError) as raised:
+        check(engine)
+
+    assert "history" not in raised.value.findings[0]  # no scenario was needed
+
+
 def test_a_node_starts_with_an_engine_that_only_the_command_refuses(monkeypatch):
-    backend = key_value_backend("mine", Strict, survives=Strict.survives)
+    backend = key_value_backend("mine", OnePage, survives=OnePage.survives)
     monkeypatch.setattr("dengine_sm._loader.load.find", lambda *_: backend)
 
-    check(Strict)
+    check(OnePage)
 
-    assert "KeyError: b'absent'" in cli("check", "mine", code=3).stderr
+    assert "observed no more rows" in cli("check", "mine", code=3).stderr
 
 
 def test_a_node_explains_a_failure_of_the_machine_by_its_engine():
     with pytest.raises(PluginError) as raised:
-        check(Cursor)
+        check(StaysInOneThread)
 
     assert [line.strip() for line in raised.value.findings[0].splitlines()[2:]] == [
-        "Cursor.open()",
-        "Cursor.write({b'd': b'4', b'b': b'2', b'f': b'6'})",
-        "Cursor.view()",
-        "View.scan(b'g', None)",
+        "StaysInOneThread.open()",
+        "then, in another thread:",
+        "StaysInOneThread.write({b'd': b'4', b'b': b'2', b'f': b'6'})",
     ]
