@@ -166,7 +166,7 @@ def test_a_test_class_holds_views_beside_its_other_checks(tmp_path):
     (tmp_path / "test_held.py").write_text(f"import sys; sys.path.append({str(tests)!r}){HELD}")
 
     finished = run_command(
-        "python -m pytest --conformance-profile quick -k 'start_3 or read_2'", tmp_path
+        "python -m pytest --dengine-sm-profile quick -k 'start_3 or read_2'", tmp_path
     )
 
     assert "1 failed, 1 passed" in finished.stdout

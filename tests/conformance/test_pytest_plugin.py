@@ -1,4 +1,4 @@
-"""The pytest plugin leaves other projects alone, and keeps the released spellings."""
+"""The pytest plugin leaves other projects alone, and has only options with its prefix."""
 
 import json
 import os
@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+from conformance.command_lines import run
 
 pytestmark = pytest.mark.slow
 
@@ -37,28 +38,15 @@ from dengine_sm.conformance import _harness
 
 def test_options(request, conformance_server):
     option = request.config.getoption
-    assert option("--dengine-sm-profile") == option("--conformance-profile") == "deep"
+    assert option("--dengine-sm-profile") == "deep"
     assert option("--dengine-sm-state-machine-option") == ["a=b c"]
     assert option("--own") == "given"
 """
-SETS_ATTRIBUTES = """
+SETS_OPTIONS = """
 def pytest_configure(config):
-    assert config.getoption("conformance_seed") == config.option.conformance_seed == "7"
-    config.option.state_machine = "memory"
-    config.option.conformance_profile = "standard"
-    config.option.conformance_json = "result.json"
-"""
-READS_ATTRIBUTES = """
-import pickle
-from unittest import mock
-
-def test_options(pytestconfig):
-    names = "conformance_profile", "--conformance-profile", "--dengine-sm-profile"
-    with mock.patch.object(pytestconfig.option, "conformance_profile", "deep"):
-        assert {*map(pytestconfig.getoption, names)} == {"deep"}
-    assert {*map(pytestconfig.getoption, names)} == {"standard"}
-    assert pytestconfig.option.commit_log_option == []
-    assert pickle.loads(pickle.dumps(pytestconfig.option)).dengine_sm_state_machine == "memory"
+    config.option.dengine_sm_state_machine = "memory"
+    config.option.dengine_sm_profile = "standard"
+    config.option.dengine_sm_json = "result.json"
 """
 
 
@@ -87,7 +75,7 @@ def test_another_project_keeps_its_names(tmp_path):
 
 
 @pytest.mark.parametrize("is_autoloaded", [True, False])
-def test_a_released_spelling_works_where_the_name_is_free(tmp_path, is_autoloaded):
+def test_the_options_work_beside_those_of_a_project(tmp_path, is_autoloaded):
     files = {
         "pytest.ini": "[pytest]\ntestpaths = src/mine\n",
         "conftest.py": ""
@@ -96,15 +84,22 @@ def test_a_released_spelling_works_where_the_name_is_free(tmp_path, is_autoloade
         "src/mine/conftest.py": OWN_OPTIONS % ["--own"],
         "src/mine/test_mine.py": AUTHOR,
     }
-    words = ["--conformance-profile", "deep", "--state-machine-option=a=b c", "--own=given"]
+    words = ["--dengine-sm-profile=deep", "--dengine-sm-state-machine-option=a=b c", "--own=given"]
     words += [] if is_autoloaded else ["src/mine"]
 
     run_pytest(tmp_path, files, *words, PYTEST_DISABLE_PLUGIN_AUTOLOAD="" if is_autoloaded else "1")
 
 
-def test_a_project_reads_and_sets_the_released_attributes(tmp_path):
-    files = {"conftest.py": SETS_ATTRIBUTES, "test_mine.py": READS_ATTRIBUTES}
+def test_a_project_sets_the_options_in_its_conftest(tmp_path):
+    files = {"conftest.py": SETS_OPTIONS, "test_mine.py": "def test_nothing(): pass"}
 
-    run_pytest(tmp_path, files, "--conformance-seed=7")
+    run_pytest(tmp_path, files)
 
     assert json.loads((tmp_path / "result.json").read_text())["profile"] == "standard"
+
+
+def test_a_flag_without_the_prefix_is_unknown(tmp_path):
+    finished = run("python -m pytest --conformance-profile=deep", tmp_path)
+
+    assert finished.returncode == pytest.ExitCode.USAGE_ERROR
+    assert "unrecognized arguments: --conformance-profile" in finished.stderr

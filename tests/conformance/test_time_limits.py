@@ -80,7 +80,7 @@ SqliteStore.trim = trim
 
 def kit(directory, target, selection):
     command = f"dengine-sm conformance {target} --profile quick --json out.json"
-    limit = f"-k {selection} --conformance-timeout 5"
+    limit = f"-k {selection} --dengine-sm-timeout 5"
     finished = run(f"TMPDIR={directory} {command} -- {limit}", directory)
     assert (directory / "out.json").exists(), finished.stdout + finished.stderr
     return finished, json.loads((directory / "out.json").read_text())
