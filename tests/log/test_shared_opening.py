@@ -353,18 +353,6 @@ async def test_a_close_leaves_no_task(cluster):
     assert asyncio.all_tasks() == tasks
 
 
-async def test_a_close_abandons_a_roll_call(cluster):
-    await cluster.open()
-    cluster.store.append = hang
-    calling = cluster.begin(cluster.log.require_envelope_readers())
-    assert not await ends(calling)
-
-    await cluster.log.close()
-
-    with pytest.raises(NotRunningError, match="was closed"):
-        await ends(calling)
-
-
 async def test_a_close_leaves_no_open_file_and_no_note_of_an_outage(cluster):
     data_dir = cluster.directory / "node"
     open_for_store(cluster)

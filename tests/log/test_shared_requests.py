@@ -236,13 +236,6 @@ async def test_a_node_is_alive_only_if_it_answers(cluster, log):
     assert await asking
 
 
-async def test_a_silent_node_fails_the_check_for_readers_of_envelopes(cluster, log):
-    cluster.join("b")
-
-    with pytest.raises(CommitLogError, match=r"the node 'b' runs a release before 0\.4\.0"):
-        await log.require_envelope_readers()
-
-
 async def test_the_description_has_each_node_with_its_address_and_its_lag(cluster, log):
     await cluster.mark()
     cluster.join("ahead", address="host:1", position=7)

@@ -99,7 +99,7 @@ class CustomSender(Sender):
 
         try:
             if are_envelopes and not core.manager.sessions.is_used:
-                await core.require_sessions()
+                core.require_sessions()
             parts = core.entrance().submit_many(commands)  # type: ignore[union-attr]  # a custom machine has no `Committer`
         except Exception as exc:
             return [command_error(exc)] * len(commands)
