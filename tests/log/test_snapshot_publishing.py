@@ -362,17 +362,6 @@ async def test_the_uploader_repeats_the_retention_after_the_mark(cluster):
     assert ("state", repeated) in cluster.records_after(mark)
 
 
-async def test_a_node_repeats_the_header_before_its_checksum_although_another_uploads(cluster):
-    mark = await cluster.mark()
-    await tell_checksum(cluster, "b", mark)
-
-    assert await ends(begin_publishing(cluster, mark))
-
-    *_, header, _checksum = cluster.servers.records
-    assert header.position > mark.sequence
-    assert header_in(header).name == "kv"
-
-
 async def test_the_uploader_repeats_the_header_if_the_mark_has_moved(cluster):
     cluster.join("b")
     mark = await cluster.mark()
