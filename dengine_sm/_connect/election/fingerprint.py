@@ -114,7 +114,7 @@ class CodeFingerprint:
 
     @classmethod
     def from_json(cls, text: str | bytes) -> CodeFingerprint:
-        """Decode a fingerprint that `to_json` of any release has encoded."""
+        """Decode a fingerprint that `to_json` has encoded; unknown fields are ignored."""
         fields = json.loads(text)
         return cls(**{name: fields[name] for name in attrs.fields_dict(cls) if name in fields})
 

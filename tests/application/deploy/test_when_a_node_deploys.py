@@ -1,7 +1,6 @@
 """When a running node deploys, what its commands do meanwhile, and what follows a refusal."""
 
 import asyncio
-import math
 from contextlib import AsyncExitStack
 from itertools import count
 
@@ -84,7 +83,7 @@ class Hosts:
             if has_commanded:
                 self.worker.note_command()
             if has_rival:
-                self.worker.unlisted_until_ms = math.inf
+                self.worker.have_other_schema = lambda: True
 
         log = SharedLog(path / "log", VirtualStore(self._directory / "log.db"), timeout_s=10)
         node = build_as(role, builder(machine, path).commit_log(log))

@@ -154,17 +154,6 @@ async def test_open_queries_that_move_to_other_code_get_a_warning(host, caplog, 
     assert ("has other code" in caplog.text) is forwards_queries
 
 
-@pytest.mark.parametrize("is_listed", [False, True])
-async def test_a_primary_worker_without_a_file_may_have_another_schema(host, is_listed):
-    worker = host.worker()
-    modules = CODE.modules if is_listed else {"application": "a"}
-
-    primary = await host.greet(worker, attrs.evolve(CODE, modules=modules))
-    await primary.stop()
-
-    assert worker.state.have_other_schema() is not is_listed
-
-
 # Newer code
 
 

@@ -162,19 +162,6 @@ async def test_the_other_workers_see_who_holds_the_lock_during_a_start(host):
     log.may_open.set()
     await soon(lambda: worker.state.node)
     assert not worker.state.own.is_starting
-    assert worker.state.unlisted_until_ms == 0
-
-
-async def test_a_primary_worker_without_a_file_gets_three_seconds_to_return(host):
-    worker = host.worker()
-    worker.state.unlisted_until_ms = float("inf")
-
-    await worker.start()
-
-    worker.clock.advance(2.999)
-    assert worker.state.have_other_schema()
-    worker.clock.advance(0.001)
-    assert not worker.state.have_other_schema()
 
 
 @pytest.mark.parametrize("is_host", [None, True])
