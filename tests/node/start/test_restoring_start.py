@@ -305,12 +305,10 @@ class Log:
 
     max_append_bytes = 1000
 
-    def __init__(self, *, logs_refusal=False):
+    def __init__(self):
         status = SimpleNamespace(target="vault", error="")
         self.shipper = SimpleNamespace(is_displaced=False, status=lambda: status)
-        self.fence = Fence(
-            self, lambda: self.shipper, Path("data"), None, logs_refusal=logs_refusal
-        )
+        self.fence = Fence(self, lambda: self.shipper, Path("data"), None)
         self.counts = []
 
     async def append(self, batch):
@@ -341,16 +339,3 @@ async def test_the_fence_counts_appends_and_lets_none_pass_once_the_backup_is_lo
     assert (log.counts, fence.appends) == ([1], 0)
     with pytest.raises(CommitLogError, match="has lost its backup vault"):
         fence.check()
-
-
-@pytest.mark.parametrize("logs_refusal", [True, False])
-async def test_only_the_first_refused_command_may_be_logged(caplog, logs_refusal):
-    fence = Log(logs_refusal=logs_refusal).fence
-    fence.is_closed = True
-
-    await append_to(fence, b"")
-    assert not caplog.records
-
-    for _ in range(2):
-        await append_to(fence, b"1")
-    assert len(caplog.records) == (1 if logs_refusal else 0)
