@@ -7,7 +7,7 @@ Item                                      Meaning
 bytes                                     a piece of the snapshot's tar archive; any number of them
 [first index, term, times, commands]      a block of entries; any number of them. If some commands
                                           are envelopes, a fifth element lists their offsets
-null                                      ends the blocks; release 0.3.0 reads and sends no more
+null                                      ends the blocks
 [misdated]                                the number of entries that may be dated too late
 """
 
@@ -79,8 +79,7 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
             )
 
     deque(blocks(), 0)
-    rest = file.read()[8:]
-    misdated = decode_prefix(rest)[0] if rest else 0
+    [misdated] = next(_items(file))
     first, last, oldest = (LogPosition(*fields) for fields in positions)
     return LogRange(snapshot, blocks, format, first, last, oldest, misdated)
 
