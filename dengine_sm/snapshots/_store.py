@@ -95,15 +95,7 @@ def _complete(directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> s
 
     Return the name that the snapshot's directory gets among the node's finished snapshots.
     """
-    try:
-        refuse_reserved_names(directory)
-    except SnapshotError as exc:
-        # If the node had a session table, release 0.7.0 overwrote a machine's own file named
-        # SNAPSHOT. A machine that never reads that file worked with that release. So this case
-        # gets only a warning.
-        if not sessions or exc.path != directory / METADATA:
-            raise
-        logger.warning("%s. Until then, the node overwrites that file", exc)
+    refuse_reserved_names(directory)
 
     for path in directory.iterdir():
         sync_path(path)

@@ -99,22 +99,14 @@ def test_a_copied_snapshot_keeps_its_sessions_unless_it_gets_new_ones(store, giv
     assert sessions_in(published.directory) == stored
 
 
-@pytest.mark.parametrize(
-    ("name", "sessions", "is_refused"),
-    [("SNAPSHOT", b"", True), ("SNAPSHOT.tmp", b"table", True), ("SNAPSHOT", b"table", False)],
-)
-def test_a_reserved_name_is_refused_unless_an_earlier_release_has_overwritten_it(
-    store, caplog, name, sessions, is_refused
-):
+@pytest.mark.parametrize("name", ["SNAPSHOT", "SNAPSHOT.tmp"])
+@pytest.mark.parametrize("sessions", [b"", b"table"])
+def test_a_reserved_name_is_refused(store, name, sessions):
     directory, metadata = write(store, 7)
     (directory / name).write_bytes(b"of the machine")
 
-    if is_refused:
-        with pytest.raises(SnapshotError, match=f"a file named '{name}'"):
-            store.publish(directory, metadata, sessions)
-    else:
-        assert store.publish(directory, metadata, sessions).metadata == metadata
-        assert "the node overwrites that file" in caplog.text
+    with pytest.raises(SnapshotError, match=f"a file named '{name}'"):
+        store.publish(directory, metadata, sessions)
 
 
 def test_a_staged_snapshot_needs_a_checksum_of_bytes(store):
