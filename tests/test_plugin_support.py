@@ -23,8 +23,6 @@ from dengine_sm.plugin_support import (
 from dengine_sm.plugins import structure_options
 
 ROOT = Path(__file__).parents[1]
-FORWARDERS = {"dengine_sm_nats/counting.py", "dengine_sm_nats/_old_board.py"}
-"""They serve deprecated names whose code has moved into the core; the plugin never loads them."""
 
 
 def names_in(source):
@@ -51,7 +49,7 @@ def test_no_plugin_or_example_imports_what_is_private_in_the_core():
         f"{path.parent.name}/{path.name}" for path in paths if uses_private_core(path.read_text())
     }
 
-    assert found == FORWARDERS
+    assert found == set()
 
 
 @pytest.mark.parametrize(

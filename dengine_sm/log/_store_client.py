@@ -45,10 +45,9 @@ class StoreClient:
     `SharedLog` sets it to `StoreSpace.free`.
     """
 
-    def __init__(self, directory: Path, timeout_s: float, loss_error: type[DataLossError]) -> None:
+    def __init__(self, directory: Path, timeout_s: float) -> None:
         self._directory = directory
         self.timeout_s = timeout_s
-        self._loss_error = loss_error
         self._read_limit_s = max(timeout_s, 2 * ANSWER_S)  # an idle read may wait for a second
         self.is_open = False
         self.identity = Identity("", 0)
@@ -114,7 +113,7 @@ class StoreClient:
 
     def lost(self, cause: object) -> DataLossError:
         """Note that the store has lost records, and return the error that stops the node."""
-        self.loss = self.loss or self._loss_error(
+        self.loss = self.loss or DataLossError(
             f"{self.store.name} lacks records that this node has read ({cause}): its servers have "
             "lost what was acknowledged, as after a failover to a replica that lagged. Keep a copy "
             f"of this node's data directory, {self._directory.parent}; with an empty one, it "

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from dengine_sm_nats.cluster import cluster
 from dengine_sm_nats.servers import monitor
 from support.cli import cli
 
+from dengine_sm.cli._cluster import cluster
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock
 

@@ -419,7 +419,7 @@ async def test_servers_that_lost_something_are_not_trusted(tmp_path: Path) -> No
                 await node.read(b"old")
         with pytest.raises(DataLossError):
             await node.wait_stopped()
-        with pytest.raises(CommitLogError, match="lost what was acknowledged"):
+        with pytest.raises(DataLossError, match="lost what was acknowledged"):
             await server.node(tmp_path).start()  # as a supervisor would
 
 
@@ -574,28 +574,6 @@ async def test_all_nodes_have_one_cluster_id(server: Servers, tmp_path: Path) ->
 
     assert len(ids) == 1
     assert 1 < ids.pop() < 1 << 63
-
-
-@pytest.mark.slow
-async def test_the_snapshot_board_of_6286cdb_fetches_a_snapshot(server, tmp_path):
-    async with server.node(tmp_path) as node:
-        await node.propose(b"")
-        metadata = await node.take_snapshot()
-    with pytest.warns(DeprecationWarning, match="SnapshotBoard"):
-        from dengine_sm_nats.snapshots import SnapshotBoard
-    options = NatsLogOptions(**server.options())
-    connection, target = Connection(options), tmp_path / "fetched"
-    target.mkdir()
-    await connection.open()
-    try:
-        await (board := SnapshotBoard(connection, options)).open()
-        [published] = await board.published()
-        await board.fetch(published, target)
-    finally:
-        await connection.close()
-
-    assert (published.metadata, published.first) == (metadata, 1)
-    assert (target / "rows.cbor").exists()
 
 
 async def test_a_consumer_that_the_server_has_forgotten_is_replaced(server, tmp_path):

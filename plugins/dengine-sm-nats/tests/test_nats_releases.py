@@ -15,7 +15,6 @@ import pytest
 from click.testing import CliRunner
 from dengine_sm_nats._first_format import commands_of, frame
 from dengine_sm_nats._migration import Migration
-from dengine_sm_nats.cluster import cluster
 from dengine_sm_nats.reader import Message
 from nats.js import JetStreamContext
 from nats.js.errors import NoStreamResponseError
@@ -23,6 +22,7 @@ from nats_machinery import Servers, jetstream
 
 from dengine_sm._base.clock import ManualClock
 from dengine_sm._base.codec import decode, encode
+from dengine_sm.cli._cluster import cluster
 from dengine_sm.config import config_to_toml
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError
 from dengine_sm.kv import CompareAndSwap, InSession, Put, encode_command

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dengine_sm.cli import cluster
 from dengine_sm_nats._local import configure_server, local_options, spawn, start_server
 
-__all__ = ["cluster", "configure_server", "local_options", "spawn", "start_server"]
+__all__ = ["configure_server", "local_options", "spawn", "start_server"]
