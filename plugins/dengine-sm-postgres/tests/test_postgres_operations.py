@@ -34,7 +34,7 @@ async def one_chunk():
 
 
 @pytest.mark.slow
-async def test_a_sequence_that_a_migration_left_behind_catches_up(database, tmp_path):
+async def test_a_sequence_that_a_migration_left_behind_catches_up(database):
     s, sql = database.schema, database.primary.sql
     restart = f"ALTER SEQUENCE {s}.blob_ids RESTART"
     async with opened(**database.options()) as store:
@@ -44,9 +44,6 @@ async def test_a_sequence_that_a_migration_left_behind_catches_up(database, tmp_
 
         assert await store.write_blob(one_chunk()) == [4, 1]
 
-    sql(restart)
-    async with database.node(tmp_path):
-        assert sql(f"SELECT nextval('{s}.blob_ids')") == "5", "as a node of 0.4.0 asks"
     assert sql(f"SELECT sequencename FROM pg_sequences WHERE schemaname = '{s}'") == "blob_ids"
 
 

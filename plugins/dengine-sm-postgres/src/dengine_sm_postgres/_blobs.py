@@ -57,7 +57,7 @@ class Blobs:
 
     async def write(self, chunks: AsyncIterator[bytes]) -> list[int]:
         """Store a blob; return its id, and how many chunks it has."""
-        await self._upload_step(SKIP_USED_IDS)
+        await self._upload_step(_SKIP_USED_IDS)
         await self._delete_failed()
 
         number = -1 - secrets.randbits(31)
@@ -108,7 +108,7 @@ class Blobs:
             pass
 
 
-SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
+_SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
     CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
         THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
     (SELECT max(id) FROM {s}.blobs)) WHERE {ok}"""

@@ -27,7 +27,7 @@ from dengine_sm.log.store import (
 )
 from dengine_sm.plugin_support import LoginBackoff
 from dengine_sm_postgres import PostgresLogOptions
-from dengine_sm_postgres._blobs import SKIP_USED_IDS, Blobs
+from dengine_sm_postgres._blobs import Blobs
 from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._polling import PollSchedule
 from dengine_sm_postgres._primary import MARK, Logins, Primary
@@ -132,7 +132,6 @@ class PostgresStore:
         self._schedule = PollSchedule()
         self._own_keys: deque[int] = deque(maxlen=16)
         self._sharing = asyncio.Lock()
-        self._has_checked_ids = False
         self._answers: dict[str, tuple[float, list[Any]]] = {}
         """For each query of `_shared`: when it began, and its rows."""
         self._blobs = Blobs(self._checked, options.timeout_s)
@@ -373,11 +372,6 @@ class PostgresStore:
         except TimeoutError:
             raise StoreUnavailableError(stall) from None
         primary.stall = ""
-        # Advance the blob ids once for nodes of release 0.4.0, which do not skip the used ids
-        # before an upload. This is not done in `open`, because readers call `open` too.
-        if not self._has_checked_ids:
-            await self._checked(SKIP_USED_IDS)
-            self._has_checked_ids = True
 
     async def members(self) -> Sequence[Member]:
         """Return the nodes that wrote their rows in the last three seconds."""
