@@ -54,8 +54,7 @@ class Memory:
     """What a kill takes from a keeper."""
 
     record: Record
-    counts: dict | None
-    """None in a keeper of 0.11.0."""
+    counts: dict
     has_member: bool
     running: Wal | None = None
     problem: str = ""
@@ -75,7 +74,6 @@ class World:
         self.memories = {}
         self.cut_off = set()
         self.full = set()
-        self.downgraded = set()
 
         self.code = None
         self.founders = None
@@ -124,15 +122,10 @@ class World:
 
     def read_counts(self, host):
         disk = self.disks[host]
-        if host in self.downgraded:
-            return None
         return {disk.record.disk_id: 0} if disk.counts is None else disk.counts
 
     def update_counts(self, host, answers, votes):
         memory = self.memories[host]
-        if memory.counts is None:
-            return
-
         own = memory.record.disk_id
         memory.counts = merged(memory.counts, own, answers.values())
         counts = raised(memory.counts, own, answers.values()) if votes else memory.counts
@@ -149,7 +142,7 @@ class World:
         self.memories[host] = memory = Memory(disk.record, self.read_counts(host), bool(disk.wal))
 
         while True:
-            counts = memory.counts or {}
+            counts = memory.counts
             others = yield from self.ask_others(host)
             view = View(
                 record=memory.record,
@@ -224,7 +217,7 @@ class World:
         while disk.wal is wal:
             yield from self.promote(host, wal)
             answers = yield from self.ask_others(host)
-            if rules.is_old_copy(memory.record.disk_id, memory.counts or {}, answers):
+            if rules.is_old_copy(memory.record.disk_id, memory.counts, answers):
                 yield from self.carry_out(Step.REFUSE, host)
             yield from self.update_counts(host, answers, votes=host in self.voting())
         memory.running = None
@@ -249,10 +242,6 @@ class World:
 
     def fill(self, host):
         self.full ^= {host}
-
-    def change_release(self, host):
-        self.kill(host)
-        self.downgraded ^= {host}
 
     def damage_counts(self, host):
         self.kill(host)

@@ -12,7 +12,7 @@ from dengine_sm.files import read_file, write_file
 
 
 def told_by(disk, **counts):
-    return greeting_of(Record(host=disk, disk_id=disk), THREE, counts=counts or None)
+    return greeting_of(Record(host=disk, disk_id=disk), THREE, counts=counts)
 
 
 @pytest.fixture
@@ -55,9 +55,8 @@ async def test_a_damaged_file_is_learnt_again_once_all_hosts_tell(content, file,
     if content:
         write_file(file, content)
 
-    for unknown in (Silence("down"), told_by("c")):
-        await Counts(file, "a").update([told_by("b", a=5, b=7), unknown], votes=True)
-        assert Counts(file, "a").known == {"b": 7}
+    await Counts(file, "a").update([told_by("b", a=5, b=7), Silence("down")], votes=True)
+    assert Counts(file, "a").known == {"b": 7}
     await Counts(file, "a").update([told_by("b", a=5, b=7), told_by("c", a=9)], votes=True)
 
     assert caplog.text.count(f"{file} is damaged") == 1

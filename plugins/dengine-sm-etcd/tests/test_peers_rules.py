@@ -66,7 +66,7 @@ def test_kills_alone_end_in_one_working_cluster_also_during_a_join():
 def test_without_a_restore_no_keeper_refuses():
     for seed in SEEDS[::2]:
         world = World(seed)
-        faults = world.kill, world.cut, world.fill, world.change_release, world.damage_counts
+        faults = world.kill, world.cut, world.fill, world.damage_counts
         for _ in range(2):
             assert world.settle(*faults) == world.lists["a"], seed
 
@@ -226,7 +226,7 @@ def test_a_host_that_waits_says_why(reason, view):
 def counting(has_member=True, **counts):
     """Return the greeting of the host c; `view_of` has stored 5 for both a and c."""
     record = record_of("c", founders=FOUNDERS)
-    return greeting_of(record, HOSTS, has_member=has_member, counts=counts or None)
+    return greeting_of(record, HOSTS, has_member=has_member, counts=counts)
 
 
 @pytest.mark.parametrize(

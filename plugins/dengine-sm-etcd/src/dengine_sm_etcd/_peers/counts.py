@@ -68,11 +68,7 @@ def raised(
     if own in known:
         return {**known, own: known[own] + 1}
 
-    known_to_others = [
-        answer.counts
-        for answer in answers
-        if isinstance(answer, Greeting) and answer.counts is not None
-    ]
+    known_to_others = [answer.counts for answer in answers if isinstance(answer, Greeting)]
     if len(known_to_others) < len(answers):
         return dict(known)
     return {**known, own: max(counts.get(own, 0) for counts in known_to_others) + _LEAP}

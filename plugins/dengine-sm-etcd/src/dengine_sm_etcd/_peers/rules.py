@@ -173,9 +173,7 @@ def _is_init_used_up(view: View) -> bool:
 
 def is_old_copy(disk_id: str, counts: Mapping[str, int], others: Answers) -> bool:
     """Tell whether another keeper knows a higher count of a disk than its own keeper does."""
-    return any(
-        _is_behind(disk_id, counts, greeting.counts or {}) for greeting in _greetings(others)
-    )
+    return any(_is_behind(disk_id, counts, greeting.counts) for greeting in _greetings(others))
 
 
 def _is_behind(disk_id: str, counts: Mapping[str, int], witnessed: Mapping[str, int]) -> bool:
@@ -296,7 +294,7 @@ def _wait_for_others(view: View) -> Wait | None:
     for greeting in _greetings(view.others):
         # The other keeper may have started its member on an old copy of its disk, because this
         # keeper, which knows the higher count, was silent at the time.
-        if greeting.has_member and _is_behind(greeting.disk_id, greeting.counts or {}, view.counts):
+        if greeting.has_member and _is_behind(greeting.disk_id, greeting.counts, view.counts):
             return Wait(
                 f"it waits until {greeting.host} has stopped its member, which runs on an old copy "
                 "of its disk; if this lasts, stop that host's keeper"
