@@ -40,14 +40,12 @@ A restored directory opens a new branch, and so does a writer that has purged en
 uploaded them. `auto_restore` first creates a fence: a branch without a parent or objects, which
 tells the previous writer to stop, and which readers skip. A writer with `auto_restore` creates a
 closing object, under `closed/`, in answer to a fence and at a clean stop. It deletes that object
-when it starts again. Release 0.5.0 ignores closing objects, and writes none. Release 0.6.0 takes a
-`-saving` object for a closing object. That is harmless, because the log is shipped before either
-object is created.
+when it starts again.
 
 A writer reads its backup mark before each upload, and replaces the backup mark before it deletes
 ranges. So a second writer notices the first even after a merge. A backup mark is written only about
 once a minute and at a stop. So if ranges after the backup mark are lost, a reader cannot tell, but
-the writer notices the loss when it checks the backup. Release 0.4.0 writes `backup/1`.
+the writer notices the loss when it checks the backup.
 """
 
 from __future__ import annotations
@@ -306,8 +304,8 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
             case ("ends", branch, str(index), None, None):
                 listings[int(branch)].ends.append(int(index))
             case ("closed", branch, str(index), None, None) if int(branch) in listings:
-                # A closing object alone does not make a branch, because the expiry of release 0.5.0
-                # leaves such objects behind.
+                # A closing object alone does not make a branch, because a backup that 0.5.0 has
+                # expired still holds such objects.
                 listings[int(branch)].closings.append(int(index))
             case ("snapshots", branch, str(index), copy, None) if (copy or "0").isdecimal():
                 listings[int(branch)].copies.setdefault(int(index), []).append(int(copy or 0))

@@ -1,7 +1,6 @@
 """Decides which data directory may write a backup; other modules gather the facts and act.
 
-A directory remembers its backup in the file `.backup`. That name begins with a dot, because release
-0.3.0 refuses a directory with any other unknown file.
+A directory remembers its backup in the file `.backup`.
 
 At a start, `decide` gives these results:
 
@@ -266,7 +265,7 @@ def _for_takeover(note: Note, newest: Branch, end: tuple[int, ...], format: str 
             "take over, stop it, and restore again, or move the directory again"
         )
 
-    # Release 0.5.0 stored a custom machine's format without the prefix that `format` may have.
+    # A backup of 0.5.0 has a custom machine's format without the prefix that `format` may have.
     local_formats = () if format is None else (format, as_declared(format))
     if local_formats and without_version(newest.format) not in map(without_version, local_formats):
         reason = f"the backup has the format {newest.format!r}"

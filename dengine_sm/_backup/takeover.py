@@ -140,7 +140,7 @@ class Takeover:
             raise ConfigError(text + rename_advice(stored, formats[0]))
 
     def settings(self) -> dict[str, Any]:
-        """Return the settings in the newest readable backup mark; release 0.4.0 stored none."""
+        """Return the settings in the newest readable backup mark; a backup of 0.4.0 has none."""
         return self._last_writer()[1]
 
     def _last_writer(self) -> tuple[int, dict[str, Any]]:

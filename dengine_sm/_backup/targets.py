@@ -93,9 +93,9 @@ def check_url(where: str) -> None:
 def optional(target: BackupTarget, protocol: Callable[..., T]) -> T | None:
     """Return `target` if it implements an optional protocol, such as bulk deletion; else None.
 
-    The method's signature has to fit, because a target for release 0.4.0 may use the same name for
-    another purpose. A method that is only forwarded by `__getattr__` does not count. The target may
-    be a wrapper that renames objects, and a forwarded call would skip the renaming.
+    The method's signature has to fit, because a target may use the same name for another purpose. A
+    method that is only forwarded by `__getattr__` does not count. The target may be a wrapper that
+    renames objects, and a forwarded call would skip the renaming.
     """
     [(name, expected)] = methods_of(cast("type", protocol)).items()
     if inspect.getattr_static(target, name, expected) is expected:

@@ -50,7 +50,7 @@ _OF_THE_LOGIN = {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
 """The statuses of a refused login or a missing right, for which a later retry cannot help.
 
 An error with such a status counts as `is_lasting` even if the sender has not marked it so. Proxies
-and servers of earlier releases send no such mark.
+send no such mark.
 """
 _NO_LEADER = "etcdserver: no leader"
 """The message of etcd's services when the log is out of reach and no command was committed."""

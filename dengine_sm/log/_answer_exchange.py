@@ -186,9 +186,8 @@ class AnswerExchange:
 
         The result is True if the log has a checksum of answers or a published snapshot that reaches
         `index`. It is False only once every other live node has failed at that entry too, or has
-        stopped. Until then this method waits, because a host that lags, falls silent or runs 0.7.0
-        may still acknowledge the command. The wait may never end, so the caller has to limit the
-        time.
+        stopped. Until then this method waits, because a host that lags or falls silent may still
+        acknowledge the command. The wait may never end, so the caller has to limit the time.
         """
         client = self._client
         decoder = self._follower.decoder

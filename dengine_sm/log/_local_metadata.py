@@ -42,7 +42,8 @@ def unknown_format(what: str, observed: object, expected: str) -> CommitLogError
 def readable(node: str) -> str:
     """Shorten a node's name for display, by removing the `cache-<hash>-` part, if it has one.
 
-    That part is the name of the node's cache directory, which release 0.4.0 put into node names.
+    That part is the name of the node's cache directory. The names that 0.4.0 stored in directories
+    and shared logs have it.
     """
     return re.sub(
         r"/cache-[0-9a-f]{20}-(visitor-)?", lambda match: "/script-" if match[1] else "/", node

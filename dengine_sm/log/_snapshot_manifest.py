@@ -43,14 +43,9 @@ from dengine_sm.snapshots import receive_files, send_files, sessions_in
 
 _CHUNK_BYTES = 512 << 10
 _WITH_SESSIONS = "snapshots with sessions/1"
-"""The first item of the manifest if a listed snapshot includes a table of client sessions. It makes
-release 0.3.0 refuse the manifest, because that release would install the snapshot without the
-sessions.
-"""
+"""The first item of the manifest if a listed snapshot includes a table of client sessions."""
 _FILLING = encode(["being filled by 'dengine-sm move' or 'cluster seed'/1"])
-"""The manifest of a log that `move` or `cluster seed` is filling. Earlier releases refuse it too,
-and quote it as an unknown format.
-"""
+"""The manifest of a log that `move` or `cluster seed` is filling."""
 _MOST_KEPT = 200
 """The most snapshots that the manifest lists, so that it fits into the smallest record of any
 store.

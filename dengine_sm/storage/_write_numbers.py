@@ -123,8 +123,8 @@ class NumberedEngine(Engine):
 
         self._engine.open()
         try:
-            # An earlier release changes rows without numbering its writes. This write distinguishes
-            # the present rows from all older states that such a release has written.
+            # The rows that 0.12.0 or earlier wrote have no write numbers. This write distinguishes
+            # the present rows from all older states of such a database.
             self.write({})
             self._skip_forward()
         except BaseException:

@@ -769,9 +769,8 @@ class CommandQueue:
 
         A series would lose its order if the node refused the session of one command, and then ran a
         later command. This method and `_sort_sessions` both guard against that. Sorting alone is
-        not enough: a node of 0.8.0 deletes sessions out of order, and the answers to concurrent
-        attempts may arrive out of order. This method alone is not enough either, because the node
-        measures idle time by its own clock.
+        not enough: the answers to concurrent attempts may arrive out of order. This method alone is
+        not enough either, because the node measures idle time by its own clock.
         """
         oldest_s = time.monotonic() - _OLD_SESSION_S
         for session in self._idle_sessions.copy():

@@ -11,13 +11,10 @@ A connection carries one request at a time, and each request is one attempt. The
 The payload of a batch of commands is `Sender.socket_prefix`, and then a CBOR array of the commands.
 The answer has an item for each command: `[is_refusal, index, outcome, value]`, or an error as
 `[code, is_known, text]`. If there are errors and all are lasting, the outcome of the whole answer
-is `REJECTED`; workers of 0.6.0 ignore that outcome. A `Machine` may answer only the first commands
-of a batch, and the caller then asks for the next items with an empty batch.
+is `REJECTED`. A `Machine` may answer only the first commands of a batch, and the caller then asks
+for the next items with an empty batch.
 
-A query has the highest bit of its size set. A primary worker of 0.3.0 or 0.4.0 sees a size above
-`MOST_BYTES`, so it hangs up, and never mistakes a query for a command. The next bit lets a query
-skip the read barrier; a primary worker of 0.6.0 or earlier hangs up at that bit, and the caller
-asks over gRPC.
+A query has the highest bit of its size set. The next bit lets a query skip the read barrier.
 """
 
 from __future__ import annotations
@@ -94,9 +91,9 @@ class CommandClient:
     ) -> ApplyResult | None:
         """Send one request and return its answer; return None if the request has certainly not run.
 
-        The result is also None if there is no primary worker, or one of 0.2.0, which has no such
-        socket. For a query, it is also None if the primary worker could not answer. A `timeout_s`
-        replaces the timeout of the present connection.
+        The result is also None if there is no primary worker. For a query, it is also None if the
+        primary worker could not answer. A `timeout_s` replaces the timeout of the present
+        connection.
 
         Raises:
             ProposalOutcomeUnknown: the command was sent, and no result has arrived.

@@ -63,7 +63,7 @@ class NodeLoad:
                 parallel = await measure_parallel()
             else:
                 call = node_pb.MeasureLoadRequest(), node_pb.MeasureLoadResponse
-                with suppress(ClientError):  # a node up to 0.9.0 does not know this call
+                with suppress(ClientError):
                     response = await call_service(
                         router.client, *call, writes=False, timeout_s=_TIMEOUT_S
                     )

@@ -129,8 +129,8 @@ class Sender(ABC):
             if outcomes is not None:
                 return outcomes
 
-        # Fall back on gRPC. Servers take commands in no other way, and a primary worker of an
-        # earlier release may not take them on the command socket.
+        # Fall back on gRPC. Servers take commands in no other way, and the command socket may be
+        # out of reach, or too small for the batch.
         if in_order:
             return await self._send_in_order(commands)
         sending = asyncio.gather(*map(self._send_over_grpc, commands), return_exceptions=True)

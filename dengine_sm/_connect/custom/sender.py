@@ -72,8 +72,8 @@ class CustomSender(Sender):
         A node whose machine is strict may refuse that version. The outcomes are then errors that
         say which side has to be upgraded.
         """
-        # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`,
-        # also in 0.6.0, treat the batch as one that manages sessions.
+        # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`
+        # treat the batch as one that manages sessions.
         question = [IS_CUSTOM] if self.worker else []
         outcomes = (await self.send(node, question + [self._session_request] * count))[-count:]
         return [

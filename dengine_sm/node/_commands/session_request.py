@@ -6,8 +6,8 @@ The request names its sender's version, so that a strict node can refuse another
                `_SPEAKS` followed by a CBOR list of formats
     refusal    a `Refusal` whose value is the bytes `_RUNS` followed by the node's format
 
-The formats are the sender's `snapshot_format` and its `same_commands_as`. Releases up to 0.6.0
-ignore the command in a session request, and no release logs that command.
+The formats are the sender's `snapshot_format` and its `same_commands_as`. The command in a session
+request is never logged.
 """
 
 from __future__ import annotations

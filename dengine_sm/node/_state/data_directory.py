@@ -26,7 +26,7 @@ and the number before a colon or at the start of an array is the version of the 
     STATE       1: [state directory, backend, closed, boot id, device, inode, machine format, term,
                    index]; any later version begins with its number
                 2: [2, the fields of version 1, session table], once a session was used. A start
-                   replays the log from the table's index to that of the state. 0.3.0 refuses it.
+                   replays the log from the table's index to that of the state.
                 3: [3, the fields of version 2, the version that has opened the files], until a
                    custom machine's version entry is applied
     STATES      [1, [name, ...]]
@@ -80,7 +80,7 @@ MOVED = "MOVED"
 _RESTORING = "RESTORING"
 OPTIONS = ".options"
 DIVERGED = ".diverged"
-"""The name of the file that records a diverged state. Its dot makes earlier releases ignore it."""
+"""The name of the file that records a diverged state."""
 
 
 @attrs.frozen

@@ -53,7 +53,7 @@ def noted_in(data_dir: Path) -> NotedOptions | None:
     """Return the options that the last node in a directory had set; None if they are unknown."""
     noted = _read(data_dir)
 
-    # An earlier release may have switched the backend, and has then left the file as it was.
+    # In a directory whose backend 0.13.0 or earlier has switched, the file names the old backend.
     backend = stored_by(data_dir).rpartition(ON)[2]
     return noted if noted is not None and backend in ("", noted.backend) else None
 

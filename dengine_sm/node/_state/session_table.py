@@ -17,7 +17,7 @@ after an idle hour on that clock, and the 65,537th session evicts the least rece
 
 The version entry of a strict class closes all sessions, so that the commands which are still on
 their way never reach the new code. The last field names that version, so that a repeated entry
-closes none. It is absent without such an entry, and 0.6.0 ignores it.
+closes none. It is absent without such an entry.
 
 A retry, and the entry that opens a session, reach the machine as entries without data. The table is
 saved with each snapshot, so it survives restarts, backups and `cluster seed`. After `recover` from

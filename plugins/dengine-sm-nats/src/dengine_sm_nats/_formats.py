@@ -13,7 +13,7 @@ the servers report.
 
 A node refuses any other format, a stream that holds only another program's subjects, a message that
 starts with `DSM` and a digit other than 2, 3 or 5, and a snapshot record of another shape. It skips
-any other stray message with a warning, because nodes of the second 0.1 preview skip it too.
+any other stray message with a warning, because a stream of the second 0.1 preview may hold one.
 """
 
 from __future__ import annotations

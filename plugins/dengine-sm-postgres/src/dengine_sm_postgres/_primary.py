@@ -468,8 +468,7 @@ class Primary:
     def _drop_refused_settings(self, name: str, error: Exception) -> None:
         """Drop the URL's session settings if a pooler refuses them; libpq sends them in `options`.
 
-        Release 0.3.0 sent each setting as a parameter of its own, so PgBouncer could be told to
-        ignore each by its name. Such a configuration does not cover `options`.
+        PgBouncer before 1.20 refuses `options`, even if it was told to ignore each setting by name.
         """
         if "unsupported startup parameter" not in str(error):
             return
