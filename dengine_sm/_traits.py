@@ -58,8 +58,6 @@ def _guessed_traits(machine: object) -> Traits:
     has_store_name = kind_of(format) is MachineKind.KEY_VALUE
     if capabilities.open_evaluator:
         return Traits(MachineKind.APPLICATION)
-    if capabilities.upgrade_commands:
-        return Traits(MachineKind.KEY_VALUE if has_store_name else MachineKind.CUSTOM)
 
     has_keys = attribute(machine, "has_key_value_commands")
     if not has_store_name or has_keys is False:

@@ -416,6 +416,9 @@ def _check(name: str, value: Any, accepted: Any, default: Any) -> None:
 def decode_command(data: bytes) -> Command:
     """Decode a command.
 
+    A put that ends with null, as in `kv/1`, is no command. A log of the second 0.1 preview holds
+    such puts as rejected entries, which a replay must not apply.
+
     Raises:
         ValueError: the bytes are no command of `kv/3` in deterministic encoding.
     """

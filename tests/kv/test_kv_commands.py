@@ -7,6 +7,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.effort import EFFORT
 
+from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm.config import NodeSection
 from dengine_sm.kv import Delete, Put, Transaction, decode_command, encode_command
 from dengine_sm.kv._commands import changes_a_key_twice, plain_puts
 
@@ -69,3 +71,13 @@ def test_a_long_transaction_is_checked_in_a_short_time():
 
     assert not changes_a_key_twice(Transaction((), (*map(Delete, numbers), *puts)))
     assert time.process_time() - began_s < 10  # minutes if each put is compared with each deletion
+
+
+async def test_a_put_of_the_first_command_set_is_rejected(tmp_path):
+    config = NodeConfig(NodeSection(data_dir=tmp_path))
+
+    async with NodeBuilder(config).build() as node:
+        result = await node.propose(b"\x84\x01\x41a\x411\xf6")  # [1, b"a", b"1", None]
+
+        assert not result.succeeded
+        assert await node.read(b"a") is None

@@ -815,12 +815,3 @@ async def test_sites_in_a_browser_are_refused(node: Node) -> None:
         assert await status("/livez", host="probe.example") == 200
         assert await status("/status", host="localhost:1", origin="http://localhost:1") == 200
         assert await status("/v3/kv/put", host="localhost", origin="https://evil.example") == 403
-
-
-async def test_a_put_of_the_first_release_needs_the_right_to_its_key(address: str) -> None:
-    async with Client(address, token="shop") as client:
-        [result] = await client.apply([b"\x84\x01\x46shop/1\x40\xf6"])
-        with pytest.raises(ClientError) as refused:
-            await client.apply([b"\x84\x01\x48prices/1\x40\xf6"])
-
-    assert (result.succeeded, refused.value.code) == (True, "PERMISSION_DENIED")

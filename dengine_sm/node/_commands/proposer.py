@@ -187,13 +187,13 @@ class Proposer:
         return [*self._appended, *(batch for queue in self.queues for batch in queue.waiting)]
 
     async def run(
-        self, queue: _Queue, upgrade: Callable[[list[bytes]], list[bytes]] | None
+        self, queue: _Queue, as_stored: Callable[[list[bytes]], list[bytes]] | None
     ) -> None:
         """Append a queue's batches in a loop; commands that arrive meanwhile share the next one.
 
         Args:
             queue: one of `queues`.
-            upgrade: converts commands to their stored form, and returns as many as it was given.
+            as_stored: converts commands to their stored form, and returns as many as it was given.
         """
         self._max_bytes = min(MAX_BATCH_BYTES, self._log.max_append_bytes)
         while True:
@@ -210,8 +210,8 @@ class Proposer:
                     batch.fail(behind_failure())
                     continue
 
-                if upgrade is not None:
-                    batch.commands = upgrade(batch.commands)
+                if as_stored is not None:
+                    batch.commands = as_stored(batch.commands)
                 if self._has_envelopes:
                     batch.envelopes = envelopes_in(batch.commands)
 

@@ -207,10 +207,3 @@ def test_another_class_is_guessed_as_released_unless_it_says(caplog, declared, k
         assert traits_of(Own()).kind is kind
 
     assert ("Set has_key_value_commands = False" in caplog.text) is warns
-
-
-def test_a_class_that_upgrades_its_commands_is_no_store():
-    class Own:
-        snapshot_format, upgrade_commands = "sum/1", staticmethod(lambda commands: commands)
-
-    assert traits_of(Own()) == Traits(MachineKind.CUSTOM, is_versioned_by_node=False)
