@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster import guarded_logs
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.cli import cli_json
 from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
@@ -100,7 +100,7 @@ def test_a_replay_needs_only_the_right_to_read(log, name, serve):
 
 @contextmanager
 def old_host(directory, url):
-    command = [*Release.from_history(directory, "5b34d7f").python, TILLS, "Till", url]
+    command = [*Release.from_history(directory, LAST_RELEASE).python, TILLS, "Till", url]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(command, text=True, **pipes) as host:
 
@@ -120,7 +120,6 @@ def test_a_host_of_the_last_release_keeps_running(log, name, serve, on, tmp_path
     on("old")
     with old_host(tmp_path / "release", url := log.url(name)) as execute:
         assert execute(100) == 99
-        assert "before 0.8.0" in replay(url, "Dearer", 7)["problem"]
 
         hosts = serve("a", Till), serve("b", Dearer)
         assert execute(100) == 198

@@ -1,4 +1,4 @@
-"""Keepers and applications of 0.11.0 run beside those of this tree, while all hosts write."""
+"""Keepers and applications of 0.14.0 run beside those of this tree, while all hosts write."""
 
 import asyncio
 import re
@@ -9,7 +9,7 @@ from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.greeting import Greeting
 from dengine_sm_etcd._peers.options import PeersLogOptions, url_options
 from dengine_sm_etcd._peers.secret import read_secret
-from releases.processes import Release, unpacked
+from releases.processes import LAST_RELEASE, Release, unpacked
 from support.peers import local_peers
 from support.polling import until
 from support.programs import Programs
@@ -136,11 +136,11 @@ def until_it_writes(application):
     until(lambda: progress() > before, "a write", interval_s=0.1)
 
 
-def greetings(peers, numbers):
+def greetings(peers):
     async def ask():
         options = PeersLogOptions(**url_options(peers.url()))
         async with Cluster(options, read_secret(peers.secret)) as cluster:
-            answers = [await cluster.greet(peers.host(one)) for one in numbers]
+            answers = [await cluster.greet(peers.host(one)) for one in peers.listed]
         return all(isinstance(one, Greeting) for one in answers) and answers
 
     return until(lambda: asyncio.run(ask()), "the greetings", interval_s=0.3)
@@ -148,10 +148,10 @@ def greetings(peers, numbers):
 
 def until_counts_are_exchanged(peers):
     """Wait until each keeper knows a higher count of every disk than that disk has now."""
-    before = {one.disk_id: one.counts[one.disk_id] for one in greetings(peers, peers.listed)}
+    before = {one.disk_id: one.counts[one.disk_id] for one in greetings(peers)}
 
     def have_risen():
-        known = [one.counts for one in greetings(peers, peers.listed)]
+        known = [one.counts for one in greetings(peers)]
         return all(counts.get(disk, 0) > before[disk] for counts in known for disk in before)
 
     until(have_risen, interval_s=0.5)
@@ -159,25 +159,21 @@ def until_counts_are_exchanged(peers):
 
 @pytest.mark.timeout(600)
 def test_no_write_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
-    old = unpacked(tmp_path, "63291a5")
+    old = unpacked(tmp_path, LAST_RELEASE)
     new = Release()
-    versions = {old: "0.11.0", new: dengine_sm.__version__}
+    versions = {old: "0.14.0", new: dengine_sm.__version__}
 
     with local_peers(tmp_path / "peers") as peers, Programs(tmp_path, peers.url()) as programs:
         rollout = Rollout(peers, programs)
         rollout.found(old)
 
-        # The first order is that of Kubernetes. The last host of the rollback knows the highest
-        # counts, and is the first to tell them.
+        # The first order is that of Kubernetes.
         for release, order in (new, [2, 1, 0]), (old, [2, 0, 1]), (new, [1, 2, 0]):
             for number in order:
                 rollout.change(number, release)
 
-                [greeting] = greetings(peers, [number])
-                assert (greeting.counts is None) == (release is old)
                 assert rollout.applications[number]("dengine_sm.__version__") == versions[release]
-            if release is new:
-                until_counts_are_exchanged(peers)
+            until_counts_are_exchanged(peers)
 
         for number in peers.listed:
             rollout.end_writes(number)

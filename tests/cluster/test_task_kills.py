@@ -1,9 +1,9 @@
-"""No task is lost through kills or beside an earlier release, and each failure has one command."""
+"""No task is lost through kills or beside the last release, and each failure has one command."""
 
 import sys
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
@@ -18,18 +18,16 @@ import dengine_sm
 from dengine_sm import Machine, PermanentError, after_commit, command, current_task, query, task
 from dengine_sm.application import pending_tasks
 
-is_new = hasattr(dengine_sm, "on_failure")
-limit = is_new and dengine_sm.RateLimit(500, timedelta(seconds=1))
-options = {"concurrency": 40, "rate_limit": limit} if is_new else {}
+limit = dengine_sm.RateLimit(500, timedelta(seconds=1))
 gate = threading.Semaphore(0)
 
-@task(**options)
+@task(concurrency=40, rate_limit=limit)
 def charge(number: int) -> None:
-    if is_new and number % 5 == 0 and current_task().state == "pending":
+    if number % 5 == 0 and current_task().state == "pending":
         raise dengine_sm.RetryAfter(timedelta(seconds=0.1))
     gate.acquire()
     if number % 2:
-        raise PermanentError(f"{is_new} {number}")
+        raise PermanentError(str(number))
     sys.modules["__main__"].db.execute(App.record, number)
 
 class App(Machine, strict=True, needs_serve=True):
@@ -45,7 +43,7 @@ class App(Machine, strict=True, needs_serve=True):
     def record(self, number: int) -> None:
         self.paid.add(number)
 
-    @(dengine_sm.on_failure(charge) if is_new else lambda same: same)
+    @dengine_sm.on_failure(charge)
     @command
     def give_up(self, number: int) -> None:
         self.given_up.append(number)
@@ -55,9 +53,9 @@ class App(Machine, strict=True, needs_serve=True):
         return sum(one.state != "failed" for one in pending_tasks(self))
 
     @command
-    def result(self) -> tuple[list[int], list[int], list[list[str]]]:
-        errors = [one.error.split()[1:] for one in pending_tasks(self)]
-        return sorted(self.paid), sorted(self.given_up), errors
+    def result(self) -> tuple[list[int], list[int], list[int]]:
+        errors = [int(one.error.split()[1]) for one in pending_tasks(self)]
+        return sorted(self.paid), sorted(self.given_up), sorted(errors)
 """
 
 
@@ -66,10 +64,7 @@ class App(Machine, strict=True, needs_serve=True):
     usually(["directory", "postgres", "etcd", "nats"], "postgres"),
     indirect=True,
 )
-@pytest.mark.parametrize(
-    "commit", usually(["ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"], "7285cde")
-)
-def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_path, commit):  # noqa: F811
+def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_path):  # noqa: F811
     def start(name, python=(sys.executable,)):
         (host := programs.start("service", APP, host=name, python=python))("db.serve()")
         return host
@@ -79,7 +74,7 @@ def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_p
         host(f"gate.release({count + 20})")  # the further ones are under way at the kill
         until(lambda: host("db.query(App.left)") <= max(0, before - count))
 
-    earlier = Release.from_history(tmp_path / "earlier", commit).python
+    earlier = Release.from_history(tmp_path / "earlier", LAST_RELEASE).python
     first = start("first")
     first("db.execute(App.bill)")
     work_off(first, 30)
@@ -89,10 +84,9 @@ def test_kills_and_a_rollback_lose_no_task_and_repeat_no_command(programs, tmp_p
     work_off(second, 10)
     second.kill()
     work_off(old, 200)
-    if old("is_new"):  # the last `on_failure` commands run after their tasks have failed
-        until(lambda: len(old("db.execute(App.result)")[1]) >= 100)
+    # The last `on_failure` commands run after their tasks have failed.
+    until(lambda: len(old("db.execute(App.result)")[1]) >= 100)
 
     paid, given_up, errors = old("db.execute(App.result)")
     assert paid == [*range(0, 200, 2)]
-    assert sorted(int(number) for _, number in errors) == [*range(1, 200, 2)]
-    assert given_up == sorted(int(number) for is_new, number in errors if is_new == "True") != []
+    assert errors == given_up == [*range(1, 200, 2)]

@@ -5,7 +5,7 @@ import sys
 from collections import Counter
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -114,28 +114,31 @@ def final_rows(programs, hosts):  # noqa: F811
 
 
 LOGS = ["postgres", "etcd", "nats", "peers"]
-RELEASES = ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"]
-
-
-@pytest.fixture(
-    scope="module",
-    params=usually(RELEASES, "7285cde"),
-)
-def commit(request):
-    return request.param
 
 
 @pytest.fixture(scope="module")
-def released(commit, tmp_path_factory):
-    return Release.from_history(tmp_path_factory.mktemp("release"), commit).python
+def released(tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
+
+
+@pytest.mark.parametrize(
+    "programs", usually(["directory", *LOGS], "directory", "postgres", "peers"), indirect=True
+)
+def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(programs, released):  # noqa: F811
+    hosts = {name: Host(programs, name, app(1), "app/1", released).wait_for() for name in "ab"}
+
+    for python in [sys.executable], released:
+        for name in hosts:
+            hosts[name].wait_for().stop()
+            hosts[name] = Host(programs, name, app(1), "app/1", python).wait_for()
+
+    assert final_rows(programs, hosts.values())
+    assert {*outcomes(programs).values()} == {"done"}
 
 
 @pytest.mark.parametrize("seed", range(EFFORT))
 @pytest.mark.parametrize("programs", usually(LOGS, "peers"), indirect=True)
-def test_an_upgrade_to_a_strict_class_under_kills(programs, released, commit, seed):  # noqa: F811
-    if programs.location.startswith("peers") and RELEASES.index(commit) < RELEASES.index("63291a5"):
-        pytest.skip("this release does not have the log peers")
-
+def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # noqa: F811
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
     old = {
@@ -160,14 +163,13 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, commit, se
 
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
-@pytest.mark.parametrize("commit", usually(RELEASES, "637d940", "7285cde"), indirect=True)
-def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released, commit):  # noqa: F811
+def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released):  # noqa: F811
     earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
     old = Host(programs, "b", app(1), "app/1").wait_for()
     earlier.wait_for()
 
     new = Host(programs, "c", app(2), "app/2").wait_for()
-    earlier.wait_for("ClientError" if commit == "637d940" else "UpgradeRequiredError")
+    earlier.wait_for("UpgradeRequiredError")
     old.wait_for("UpgradeRequiredError")
 
     assert all(sent == run for sent, _, run in final_rows(programs, [new]))

@@ -6,11 +6,9 @@ import pytest
 from conformance.stores import Unsynced
 from support.wallets import node_of, wallet
 
-from dengine_sm.config import HistorySection
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log.contract import CommitLog, SharedCommitLog
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._internal import core_of
 from dengine_sm.plugins import LogBackend, find
 
 REQUIRED = {*vars(CommitLog), *vars(SharedCommitLog)}
@@ -81,33 +79,6 @@ def test_a_partial_wrapper_that_hides_its_store_gets_a_warning(tmp_path, caplog)
 
     assert LogAbilities(Hiding(shared(tmp_path))).cluster is None
     assert "Hiding keeps no history" in caplog.text
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "names",
-    [
-        {"store", "count_retained"},
-        {"store", "has_log_store", "find_identity"},
-        {*dir(SharedLog), "store"} - {"answer_exchange", "ping", "store_space"},
-        {*dir(SharedLog), "store"} - {"answer_exchange", "ping"},
-    ],
-    ids=["the retention", "the store", "all of 0.6.0", "all of 0.7.0"],
-)
-async def test_a_wrapper_may_list_the_members_of_an_earlier_release(tmp_path, names):
-    class Listing(Minimal):
-        def __getattr__(self, name):
-            return getattr(self.inner, name) if name in names else super().__getattr__(name)
-
-    log, history = Listing(shared(tmp_path)), HistorySection(max_age_s=86400)
-    async with node_of(wallet(1), tmp_path / "data", log, history=history) as node:
-        for _ in range(5):
-            index = (await node.propose(b"2")).index
-            assert (await node.take_snapshot()).last_included.index == index
-        await core_of(node).reads.ping()
-
-        assert node.status().first_index <= 2
-        assert log.inner.node_name in log.inner.duties()
 
 
 async def test_the_cluster_id_is_not_read_before_the_log_is_open(tmp_path):

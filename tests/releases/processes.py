@@ -21,14 +21,16 @@ from support.scratch import lasting_directory
 
 from dengine_sm.config import NodeConfig, config_to_toml
 
-RELEASE = "6286cdb"
+SECOND_PREVIEW = "6286cdb"
+LAST_RELEASE = "63ffb0d"
+"""0.14.0, the only release whose processes run beside those of this tree, or after them."""
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
 _NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
 
 
-def toml_of_1602308(config: NodeConfig) -> str:
+def _toml_for_any_release(config: NodeConfig) -> str:
     """Return a configuration without the settings that came later."""
     later = r'(?m)^(max_range_bytes = .*|url = ""|create = true)\n'
     return re.sub(later, "", config_to_toml(config).partition("[history]")[0])
@@ -65,7 +67,7 @@ class Release:
         ]
 
     @classmethod
-    def from_history(cls, directory: Path, commit: str = RELEASE) -> Release:
+    def from_history(cls, directory: Path, commit: str = SECOND_PREVIEW) -> Release:
         """Link a release into a directory; skip the test in a tree without it."""
         directory.mkdir(parents=True, exist_ok=True)
         for folder in _unpacked(commit).iterdir():
@@ -87,7 +89,7 @@ class Release:
     def node(self, config: NodeConfig, *options: str) -> NodeProcess:
         """Start `dengine-sm run`."""
         file = config.node.data_dir.with_suffix(".toml")
-        lines = toml_of_1602308(config).splitlines(keepends=True)
+        lines = _toml_for_any_release(config).splitlines(keepends=True)
         file.write_text("".join(line for line in lines if not line.startswith(_NEW_KEYS)))
         run = [*self.python, "-m", "dengine_sm.cli", "run", "--config", file, *options]
         return NodeProcess(run, file.with_suffix(".log"))
@@ -117,11 +119,6 @@ class NodeProcess:
     def wait_ready(self) -> None:
         until(lambda: self._process.poll() is not None or "ready: " in self._log.read_text())
         assert "ready: " in (output := self._log.read_text()), output
-
-    def failure(self) -> str:
-        """Wait until it has ended by itself with an error; return its output."""
-        assert self._process.wait(_PATIENCE_S) != 0
-        return self._log.read_text()
 
 
 def unpacked(tmp_path, commit):

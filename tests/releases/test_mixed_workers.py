@@ -1,12 +1,11 @@
-"""The workers of an earlier release and of this tree share a directory, as during a deploy."""
+"""The workers of the last release and of this tree share a directory, as during a deploy."""
 
 import importlib
 import subprocess
 import sys
 
 import pytest
-from releases.processes import unpacked
-from support.variants import usually
+from releases.processes import LAST_RELEASE, unpacked
 
 from dengine_sm import connect
 
@@ -63,15 +62,10 @@ def main(role, directory):
 EXPECTED = [[1, 2, 3, 4, 5, 6]] * 2
 
 
-@pytest.fixture(
-    params=usually(
-        ["637d940", "5b34d7f", "ddf9d21", "68a0a07", "d7f0e3a", "63291a5", "1f7307f", "7285cde"],
-        "7285cde",
-    )
-)
-def old_program(request, tmp_path):
+@pytest.fixture
+def old_program(tmp_path):
     start = f"import sys; sys.path.insert(0, {str(tmp_path)!r}); import mixed_counters as m"
-    return [*unpacked(tmp_path, request.param).python, "-c", f"{start}; m.main(*sys.argv[1:])"]
+    return [*unpacked(tmp_path, LAST_RELEASE).python, "-c", f"{start}; m.main(*sys.argv[1:])"]
 
 
 @pytest.fixture

@@ -1,14 +1,13 @@
-"""A release continues what this tree has written, after a rollback or beside a new node."""
+"""The last release continues what this tree has written, after a rollback or beside a new node."""
 
 import importlib
 import json
 import secrets
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from releases.readers import DATA
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
-from support.variants import usually
 
 from dengine_sm import connect
 
@@ -22,7 +21,7 @@ from words import Words
 
 where, directory, *keys = sys.argv[1:]
 with connect(Library, where) as library, connect(Words, directory) as words:
-    for number in range(16):  # enough for 0.5.0 to record an excerpt in the log
+    for number in range(16):  # enough to record an excerpt in the log
         library.execute(Library.scan, number)
     seen = {"keys": [library.once(key).execute(Library.lend, 0) for key in keys]}
     seen["loans"] = library.query(Library.everything)["loans"]
@@ -30,25 +29,9 @@ with connect(Library, where) as library, connect(Words, directory) as words:
 """
 
 
-@pytest.fixture(
-    scope="module",
-    params=usually(
-        [
-            "f783c63",
-            "637d940",
-            "5b34d7f",
-            "ddf9d21",
-            "68a0a07",
-            "d7f0e3a",
-            "63291a5",
-            "1f7307f",
-            "7285cde",
-        ],
-        "7285cde",
-    ),
-)
-def old(request, tmp_path_factory):
-    return Release.from_history(tmp_path_factory.mktemp("release"), request.param)
+@pytest.fixture(scope="module")
+def old(tmp_path_factory):
+    return Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE)
 
 
 def output_of(release, *arguments):

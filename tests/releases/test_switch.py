@@ -102,16 +102,3 @@ async def test_a_log_whose_last_call_overflowed_the_stack_opens(old, tmp_path):
     async with builder(tmp_path / "data").build() as node:
         assert expected == await shop.state_of(node)
     assert refused.returncode != 0
-
-
-@pytest.mark.slow
-async def test_the_old_release_refuses_an_upgraded_directory(old, written, tmp_path):
-    directory = shutil.copytree(written[0], tmp_path / "data")
-    async with builder(directory).build():
-        pass
-
-    refused = old.run("-m", "shop", "write", directory)
-
-    assert "machine Shop/2" in refused.stderr
-    async with builder(directory).build() as node:
-        assert written[1] == await shop.state_of(node)

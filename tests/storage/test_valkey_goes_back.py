@@ -11,7 +11,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from releases.processes import Release, unpacked
+from releases.processes import LAST_RELEASE, Release, unpacked
 from support.effort import EFFORT
 from support.rings import Driver, KeyValueDriver, MachineDriver
 from support.servers import SERVERS, register
@@ -24,7 +24,6 @@ pytestmark = pytest.mark.slow
 KILLS = 12
 ROUNDS = 6
 RELEASE_0_12_0 = "1f7307f"
-RELEASE_0_13_0 = "7285cde"
 TESTS = Path(__file__).parents[1]
 each_kind = pytest.mark.parametrize("kind", [KeyValueDriver, MachineDriver])
 
@@ -252,14 +251,11 @@ async def test_a_kill_between_a_write_and_its_confirmation_is_no_alarm(
     assert rebuilds(caplog) == []
 
 
-async def test_release_0_12_0_may_write_before_and_between_runs(valkey, client, tmp_path, caplog):
+async def test_a_loss_is_noticed_in_the_rows_that_0_12_0_wrote(valkey, client, tmp_path, caplog):
     driver = MachineDriver("overlaying", tmp_path / "data")
     earlier = unpacked(tmp_path, RELEASE_0_12_0)
 
     add_in_process(earlier, valkey, driver)
-    async with driver.new_node() as node:
-        await driver.check(node)
-        await driver.add(node)
     valkey.save()
     add_in_process(earlier, valkey, driver)
 
@@ -272,9 +268,9 @@ async def test_release_0_12_0_may_write_before_and_between_runs(valkey, client, 
         assert len(rebuilds(caplog)) == 1
 
 
-async def test_release_0_13_0_may_write_before_and_between_runs(valkey, client, tmp_path, caplog):
+async def test_the_last_release_may_write_before_and_between_runs(valkey, client, tmp_path, caplog):
     driver = MachineDriver("overlaying", tmp_path / "data")
-    earlier = unpacked(tmp_path, RELEASE_0_13_0)
+    earlier = unpacked(tmp_path, LAST_RELEASE)
 
     for _ in range(2):
         add_in_process(earlier, valkey, driver)

@@ -1,14 +1,13 @@
-"""Clusters that begin with processes of release 6286cdb."""
+"""Clusters that begin with processes of the last release, or with the data of 6286cdb."""
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from contextlib import ExitStack
 
 import attrs
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 
 from dengine_sm._base.codec import encode
 from dengine_sm.client import Client
@@ -62,7 +61,7 @@ def cluster(server, tmp_path):
 
 
 @pytest.mark.slow
-async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
+async def test_a_key_value_cluster_upgrades_node_by_node(cluster, tmp_path):
     pytest.importorskip("dengine_sm_lmdb")
 
     backends, expected = ("file", "sqlite", "lmdb"), {}
@@ -77,7 +76,7 @@ async def test_a_key_value_cluster_upgrades_node_by_node(old, cluster):
                 assert expected == dict((await client.scan()).entries)
         assert len(await cluster.snapshots()) == 1
 
-    cluster.start(old, backends=backends)
+    cluster.start(Release.from_history(tmp_path / "release", LAST_RELEASE), backends=backends)
     await write_everywhere("before")
     for number, backend in enumerate(backends):
         cluster.nodes[number].stop()
@@ -100,43 +99,21 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
         [answer] = await client.apply([once])
     expected = old.shop("trade", third, "version 2")
     cluster.kill()
-    shutil.copytree(tmp_path / "n0", tmp_path / "old-directory")
     shutil.rmtree(tmp_path / "n2")
 
     pytest.importorskip("dengine_sm_rocksdb")
     cluster.start(NEW, "Second", ("file", "sqlite", "rocksdb"))
 
-    assert [expected] * 3 == [old.shop("read", target) for target in cluster.targets]
+    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]
     async with Client(third, timeout_s=60) as client:
         [again] = await client.apply([once])
     assert answer.succeeded
     assert (again.succeeded, again.value) == (True, answer.value)
-    expected = old.shop("trade", second, "an old client")
+    expected = NEW.shop("trade", second, "after the upgrade")
     # The offer of the node that lost its disk is removed once, perhaps between two snapshots.
     assert len(await cluster.snapshots()) == 1 or len(await cluster.snapshots()) == 1
 
     cluster.kill()
     shutil.rmtree(tmp_path / "n1")
     cluster.start(NEW, "Edited")
-    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]
-
-    cluster.nodes[0].kill()
-    shutil.rmtree(tmp_path / "n0")
-    (tmp_path / "old-directory").rename(tmp_path / "n0")
-    assert "machine Shop/2" in cluster.spawn(old, 0, "Second").failure()
-
-
-@pytest.mark.slow
-async def test_an_old_node_halts_at_the_switch(old, cluster):
-    cluster.start(old, "Shop", ["file"] * 2)
-    expected = old.shop("trade", cluster.targets[0], "before")
-    cluster.nodes[1].stop()
-
-    cluster.spawn(NEW, 2, "Shop").wait_ready()
-
-    advice = "this log was upgraded: install a newer dengine-sm"
-    assert advice in await asyncio.to_thread(cluster.nodes[0].failure)  # it was left running
-    halted = cluster.spawn(old, 1, "Shop").failure()
-    assert advice in halted or "machine Shop/2" in halted  # if there is a snapshot by now
-    cluster.start(NEW, "Shop", ["file"] * 2)
     assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]

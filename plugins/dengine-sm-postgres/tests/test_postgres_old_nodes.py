@@ -1,20 +1,16 @@
-"""A cluster of release 1602308 upgrades node by node, and reads what the new nodes write."""
+"""A cluster of the last release upgrades node by node, and reads what the new nodes write."""
 
 from __future__ import annotations
 
-import asyncio
 import json
 import subprocess
 from contextlib import contextmanager
 
 import attrs
 import pytest
-from dengine_sm_postgres import PostgresLogOptions
-from dengine_sm_postgres._store import PostgresStore
-from releases.processes import Release, toml_of_1602308
+from releases.processes import LAST_RELEASE, Release
 
-from dengine_sm.log._records import Retention, pack_format, pack_retention, pack_skipped
-from dengine_sm.log.store import Place
+from dengine_sm.config import config_to_toml
 
 ANN, BOB, CAT, DAN, EVE = ([f"{name}@", text] for name, text in zip("ebdac", "53412", strict=True))
 
@@ -32,7 +28,7 @@ class Process:
     def start(self, name, *edits, run_tasks=False):
         config, file = self._database.config(self._directory, name), self._directory / "node.toml"
         config = attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=run_tasks))
-        file.write_text(toml_of_1602308(config))
+        file.write_text(config_to_toml(config))
         self.ask("start", name, str(file), edits)
 
     def restart(self, name, *edits, **options):
@@ -55,9 +51,9 @@ def running(release, database, directory):
 
 @pytest.fixture
 def old(database, tmp_path):
-    release = Release.from_history(tmp_path / "release", "1602308")
+    release = Release.from_history(tmp_path / "release", LAST_RELEASE)
     with running(release, database, tmp_path) as process:
-        assert not process.ask("has_stored_as"), "it has imported this tree"
+        assert process.ask("version") == "0.14.0", "it has imported this tree"
         yield process
 
 
@@ -114,40 +110,3 @@ def test_old_nodes_understand_what_new_ones_write(old, new):
         old.ask("stop", name), new.start(name, "unique", "version", "rename")
         assert expected == new.call(name, "show")
         assert new.call(name, "join", 6, ANN) == "UniqueViolation"
-
-
-@pytest.mark.slow
-def test_additions_wait_for_a_node_of_0_3_0(new, database, tmp_path):
-    with running(Release.from_history(tmp_path / "release", "601bf51"), database, tmp_path) as old:
-        old.start("a"), new.start("b", "unique")
-
-        assert new.call("b", "join", 1, [*ANN, 8]) == "DeployPending"
-        assert new.call("b", "join", 1, ANN) == [*ANN, 7]
-        assert old.call("a", "join", 2, BOB) == BOB
-        assert new.call("b", "by_email") == [2, 1]
-
-        # It stops without a word, so the log's members have to show that it is gone.
-        old.ask("stop", "a")
-        assert new.call("b", "join", 3, [*CAT, 8], key="retried") == [*CAT, 8]
-
-        old.start("a")
-        assert old.call("a", "show") == [[1, ANN, "1"], [2, BOB, "2"], [3, CAT, "3"]]
-        assert old.call("a", "join", 4, [ANN[0], "again"]) == "UniqueViolation"
-        assert new.call("b", "join", 4, [*DAN, 9]) == [*DAN, 9]
-
-        # It also passes over the `state` records that came after it, live and in a replay.
-        asyncio.run(append_newer_records(database))
-        assert old.call("a", "join", 5, EVE) == EVE
-        old.start("c")
-        assert old.call("c", "show") == old.call("a", "show")
-
-
-async def append_newer_records(database):
-    store = PostgresStore(PostgresLogOptions(**database.options()))
-    retention = pack_retention("b", Retention(1, 60.0, 2**20))
-    try:
-        await store.open("")
-        for key, data in enumerate([retention, pack_format("b", "kv/1"), pack_skipped("b", [1])]):
-            await store.append(key + 1, "state", data, Place())
-    finally:
-        await store.close()

@@ -134,7 +134,7 @@ async def test_a_pooler_s_sessions_are_overridden_and_left_as_they_were(database
             await other.close()
 
 
-async def test_a_setting_that_the_pooler_ignores_works_as_in_0_3_0(
+async def test_a_setting_that_the_pooler_ignores_does_not_stop_a_node(
     database, pooler, tmp_path, caplog
 ):
     dsn = f"{pooler}session?search_path=shop"

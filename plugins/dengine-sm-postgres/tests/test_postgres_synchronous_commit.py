@@ -2,7 +2,7 @@
 
 import pytest
 from postgres_machinery import levels_of_commits, opened
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 
 from dengine_sm.kv import Put, encode_command
 
@@ -29,24 +29,9 @@ async def test_commits_wait_for_the_standby_after_a_reload(pair, tmp_path, level
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "commit",
-    [
-        "1602308",
-        "117e0d6",
-        "637d940",
-        "5b34d7f",
-        "ddf9d21",
-        "68a0a07",
-        "d7f0e3a",
-        "63291a5",
-        "1f7307f",
-        "7285cde",
-    ],
-)
-async def test_a_role_that_cannot_upgrade_works_beside_an_old_host(database, tmp_path, commit):
+async def test_a_role_that_cannot_upgrade_works_beside_an_old_host(database, tmp_path):
     s, server = database.schema, database.primary
-    with Release.from_history(tmp_path / "release", commit).node(
+    with Release.from_history(tmp_path / "release", LAST_RELEASE).node(
         database.config(tmp_path, "old"), "--listen", f"127.0.0.1:{database.spare_ports[1]}"
     ) as old:
         old.wait_ready()

@@ -4,7 +4,7 @@ import pickle
 import subprocess
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.sums import Brittle, Sum
 from support.urls import Counter
 from support.urls import url as url
@@ -120,8 +120,7 @@ class Echo(SimpleStateMachine):
     def load(self, path): pass
 
 with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
-    dispatcher = echo._dispatcher()
-    state = getattr(dispatcher, "worker", None) or dispatcher.hosting  # its name up to 0.7.0
+    state = echo._dispatcher().worker
     if node := state.node:
         (refusal := CommitLogError("the cause")).is_lasting = True
         core_of(node).proposer.refuse(refusal)
@@ -138,8 +137,11 @@ with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
-def test_standbys_and_primary_workers_of_0_6_0_understand_a_refusal(tmp_path):
-    releases, pipe = [Release(), Release.from_history(tmp_path / "old", "637d940")], subprocess.PIPE
+def test_standbys_and_primary_workers_of_the_last_release_understand_a_refusal(tmp_path):
+    releases, pipe = (
+        [Release(), Release.from_history(tmp_path / "old", LAST_RELEASE)],
+        subprocess.PIPE,
+    )
     (program := tmp_path / "program.py").write_text(MIXED)
     for name, (primary, worker) in {"a": releases, "b": releases[::-1]}.items():
         words = [*primary.python, program, tmp_path / name]

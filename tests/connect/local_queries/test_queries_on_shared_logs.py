@@ -156,7 +156,7 @@ def test_a_large_state_stays_in_the_primary_worker_unless_local_queries_are_forc
 
 def test_a_primary_worker_without_a_feed_answers_the_queries_and_watches(cluster, monkeypatch):
     primary = cluster("a", local_queries=False)
-    missing = str(cluster.root / "missing")  # 0.3.0 has no such socket
+    missing = str(cluster.root / "missing")
     monkeypatch.setattr(
         PrimaryLink, "_new_client", lambda _: command_socket.CommandClient(missing, 1)
     )

@@ -1,14 +1,10 @@
 """`ready` in the status of a connection, and of the command line."""
 
 import asyncio
-import inspect
-import shutil
-import subprocess
 import threading
 from contextlib import closing, suppress
 
 import pytest
-from releases.processes import Release
 from support.applications import Inventory
 from support.cli import cli_json
 from support.logs import LOGS, LogServer
@@ -18,19 +14,6 @@ from support.urls import url as url
 from support.variants import spread, usually
 
 from dengine_sm import ClientError, connect, connect_async
-from dengine_sm.config import BackupSection
-
-OLD_WORKER = """
-import sys
-from dengine_sm import connect
-from dengine_sm.config import BackupSection
-sys.path.append(".")
-from sums import Sum
-
-with connect(Sum, "old/", backup=BackupSection("backup", auto_restore=True)).serve() as old:
-    print("ready" in old.status(), flush=True)
-    sys.stdin.read()
-"""
 
 
 class Strict(Hundreds, strict=True):
@@ -98,22 +81,6 @@ async def test_the_status_is_ready_during_a_slow_command_that_keeps_len_waiting(
         await call
 
     assert (status["ready"], status["problem"]) == (True, None)
-
-
-@pytest.mark.slow
-def test_beside_a_primary_worker_of_0_6_0(tmp_path, tmp_path_factory, monkeypatch):
-    release = Release.from_history(tmp_path_factory.mktemp("release"), "637d940")
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "backup").mkdir()
-    shutil.copy(inspect.getfile(Sum), tmp_path)
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen([*release.python, "-c", OLD_WORKER], **pipes) as primary:
-        assert primary.stdout.readline() == b"False\n"
-        with connect(Sum, "old/", host=False) as worker:
-            assert worker.status()["ready"] is True
-
-            with connect(Sum, "new/", backup=BackupSection("backup", auto_restore=True)).serve():
-                until(lambda: worker.status()["ready"] is False)
 
 
 @pytest.mark.slow

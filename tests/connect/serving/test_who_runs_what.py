@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
@@ -108,8 +108,8 @@ def test_jobs_run_only_where_serve_was_called(programs, options):  # noqa: F811
 
 
 @pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
-def test_a_rolling_upgrade_from_0_5_0_and_back(programs, tmp_path_factory):  # noqa: F811
-    python = Release.from_history(tmp_path_factory.mktemp("release"), "f783c63").python
+def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory):  # noqa: F811
+    python = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
     earlier = DEPLOYED.replace(", needs_serve=True", "")
     old = programs.start("old", earlier, "host=True", python=python)
     new, client = programs.start("new", DEPLOYED), programs.start("client", DEPLOYED)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from releases.processes import Release
+from releases.processes import LAST_RELEASE, Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs as programs
@@ -178,8 +178,8 @@ def test_the_next_start_of_a_service_with_only_timers_deploys(programs):
 
 
 @usually_on("directory")
-def test_a_rolling_upgrade_from_0_4_0(programs, tmp_path_factory):
-    release = Release.from_history(tmp_path_factory.mktemp("release"), "117e0d6")
+def test_a_rolling_upgrade_from_the_last_release(programs, tmp_path_factory):
+    release = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE)
     first, second = (
         programs.start("service", SERVICE, host=host, python=release.python) for host in "ab"
     )
@@ -252,7 +252,7 @@ def test_host_true_forgets_the_programs_of_before(programs):
 
 @on_a_url
 def test_a_worker_takes_the_tasks_that_the_service_leaves(programs, tmp_path_factory):
-    release = Release.from_history(tmp_path_factory.mktemp("release"), "117e0d6")
+    release = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE)
     (config := programs.directory / "web.toml").write_text(
         f'log.url = "{programs.location}"\nnode.run_tasks = false\nserver.enabled = false\n'
     )

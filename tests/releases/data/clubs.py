@@ -1,4 +1,4 @@
-"""Runs nodes with any release since 1602308. Each line of input is a request, and gets an answer.
+"""Runs nodes with the last release or this tree. Each line of input gets an answer.
 
     ["start", node, config_file, edits]     with the edits of `SOURCE` that are named
     ["call", node, method, arguments, key]  a list among the arguments is a `Member`
@@ -120,8 +120,8 @@ class Nodes:
         await (node := builder.clock(self.clock).build()).start()
         self.running[name] = node, module
 
-    async def has_stored_as(self):
-        return hasattr(sys.modules["dengine_sm"], "StoredAs")
+    async def version(self):
+        return sys.modules["dengine_sm"].__version__
 
     async def stop(self, name):
         await self.running.pop(name)[0].stop()
