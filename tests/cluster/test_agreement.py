@@ -118,7 +118,7 @@ def old_host(directory, url):
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
 def test_a_host_of_the_last_release_keeps_running(log, name, serve, on, tmp_path):
     on("old")
-    with old_host(tmp_path / "release", url := log.url(name)) as execute:
+    with old_host(tmp_path / "release", log.url(name)) as execute:
         assert execute(100) == 99
 
         hosts = serve("a", Till), serve("b", Dearer)
