@@ -12,6 +12,7 @@ from releases.processes import LAST_RELEASE, Release
 from dengine_sm._base.codec import encode
 from dengine_sm.client import Client
 from dengine_sm.config import ServerSection, StateMachineSection
+from dengine_sm.node._session import open_session
 
 NEW = Release()
 
@@ -94,7 +95,8 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     cluster.kill()
     cluster.start(old, "Second")
     async with Client(third, timeout_s=60) as client:
-        session = (await client.open_session()).session_id
+        # The preview lacks the call with which `Client.open_session` begins.
+        session = (await open_session(client._propose, timeout_s=60)).session_id
         once = encode([2, "book", ["once", [1, {"amount": "5"}]], session, 1])
         [answer] = await client.apply([once])
     expected = old.shop("trade", third, "version 2")

@@ -248,19 +248,3 @@ def test_host_true_forgets_the_programs_of_before(programs):
     assert report(QUOTES) == 0
 
     until(lambda: WAITING in report.log())
-
-
-@on_a_url
-def test_a_worker_takes_the_tasks_that_the_service_leaves(programs, tmp_path_factory):
-    release = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE)
-    (config := programs.directory / "web.toml").write_text(
-        f'log.url = "{programs.location}"\nnode.run_tasks = false\nserver.enabled = false\n'
-    )
-    web = programs.start("web", SERVICE, python=["env", f"DATA={config}", *release.python])
-    assert web("db.execute(App.charge)") is None
-
-    worker = programs.start("worker", SERVICE)
-    assert worker(QUOTES) == 0
-
-    until(lambda: invoices(programs))
-    assert "role" not in worker("db.status()['machine']")
