@@ -102,7 +102,7 @@ async def test_each_request_for_a_session_gets_the_error_of_a_stopped_node(node)
 
 
 async def test_no_envelope_is_logged_unless_the_log_can_carry_it(node, monkeypatch):
-    async def refuse():
+    def refuse():
         raise UnsupportedError("no sessions")
 
     core = core_of(node)

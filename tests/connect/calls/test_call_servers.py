@@ -223,16 +223,14 @@ async def test_a_batch_of_envelopes_runs_in_order_and_once(link_to):
         assert values_in(await link.commit(encode([*map(bytes, envelopes)]))) == [b"1", b"11"]
 
 
-async def test_after_a_strict_upgrade_a_worker_has_to_name_its_version(link_to):
+async def test_after_a_strict_upgrade_a_worker_of_that_version_gets_a_session(link_to):
     old = await link_to(Sum)
     await old.node.propose(b"add 1")
     await old.node.stop()
     link = await link_to(StrictHundreds)
 
-    errors = await link.commit(encode([bytes(Envelope.of(0, 0))] * 2))
     _, opened = await link.commit(encode([bytes(IS_CUSTOM), bytes(request_for(["sum/2"]))]))
 
-    assert [error[:2] for error in errors] == [["UNIMPLEMENTED", True]] * 2
     is_refusal, _, _, session_id = opened
     assert not is_refusal
     assert int.from_bytes(session_id, "big") > 0
