@@ -105,11 +105,16 @@ def _array_in(path: Path, name: str) -> list[object] | None:
     try:
         return cast("list[object]", json.loads(_read_array(path)))
     except (ValueError, RecursionError, StorageError) as exc:
-        if start[1:].lstrip()[:1] not in ("", "{"):
+        if not _opens_array(start):
             return None  # The first line is a stray one, such as `[INFO] exporting`.
         if isinstance(exc, StorageError):
             raise
         raise click.UsageError(f"{name} cannot be loaded as a JSON array: {exc}") from None
+
+
+def _opens_array(line: str) -> bool:
+    """Tell whether a stripped line begins an array of objects, which may go on in later lines."""
+    return line.startswith("[") and line[1:].lstrip()[:1] in ("", "{")
 
 
 def _read_array(path: Path) -> str:
@@ -128,7 +133,7 @@ def _read_array(path: Path) -> str:
 
 
 def _first_object(path: Path) -> dict[str, object]:
-    """Return the first line that is a JSON object; refuse a file that has only other text."""
+    """Return the first line that is a JSON object; refuse other text, or an array after text."""
     problem = ""
     with suppress(StorageError), closing(_texts(path)) as texts:
         for number, text in texts:
@@ -136,6 +141,12 @@ def _first_object(path: Path) -> dict[str, object]:
                 return _parse_object(text)
             except (ValueError, RecursionError) as exc:
                 problem = problem or f"line {number}: {exc}"
+
+            # Read as lines, only the last item of that array would be loaded.
+            if _opens_array(text):
+                raise click.UsageError(
+                    f"line {number} opens a JSON array; remove the text before it"
+                )
 
         if problem:
             raise click.UsageError(f"no line can be loaded; {problem}. {_ONLY_JSON}")

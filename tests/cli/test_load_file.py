@@ -244,3 +244,11 @@ def test_an_array_that_python_cannot_parse_is_refused(file, item, cause):
 
     with pytest.raises(click.UsageError, match=f"JSON array: .*{cause}"):
         outcomes(file)
+
+
+@pytest.mark.parametrize("start", ["[\n", "["])
+def test_an_array_after_a_line_of_text_is_refused_as_a_whole(file, start):
+    file.write_text(f"exporting\n{start}{PUT},\n{PUT}\n]\n")
+
+    with pytest.raises(click.UsageError, match="line 2 opens a JSON array; remove the text before"):
+        outcomes(file)
