@@ -288,7 +288,8 @@ def test_the_tables_have_every_command_that_takes_data():
 
 def test_the_help_shows_one_spelling_and_every_command_in_a_group():
     for words, _ in commands_in(main):
-        text = cli(*words, "--help").stdout.replace("--target, --data-dir", "")  # of `run`
+        text = cli(*words, "--help").stdout
+        text = text.replace("--data-dir", "") if [*words] == ["run"] else text
         assert not re.search("--data-dir|--archive|--to |--from (?!log|\\[|the|it|this)", text), (
             words
         )

@@ -45,3 +45,9 @@ def test_the_target_is_no_argument(line):
 @pytest.mark.parametrize("line", ["copy", "cluster check"])
 def test_a_removed_command_is_unknown(line):
     assert "No such command" in cli(*line.split(), code=2).stderr
+
+
+def test_run_takes_only_one_name_of_its_target():
+    error = cli("run", "--target", "one", "--data-dir", "two", code=2).stderr
+
+    assert "expected only one of --data-dir and --target" in error
