@@ -265,7 +265,7 @@ class Takeover:
         number, settings = self._last_writer()
         if "interval_s" not in settings:
             text = (
-                "%s: its writer has no auto_restore, or an earlier release, and does not hand "
+                "%s: its backup mark shows no auto_restore, so its writer does not hand "
                 "over. Unless it has stopped cleanly, the commits that it has not uploaded are lost"
             )
             logger.warning(text, self._target.name)

@@ -41,7 +41,6 @@ from dengine_sm.application import cancel_task, current_task, pending_tasks
 from dengine_sm.application._containers.layout import TASK_TRACE
 from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._model import spans as own_spans
-from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.server import NodeServer
@@ -260,22 +259,6 @@ def test_only_a_sampled_context_is_stored(tmp_path, start_tracing, options, stor
         assert stall.query(Stall.backlog) == (0, 0)
         log = b"".join(one.read_bytes() for one in tmp_path.glob("log/*.log"))
     assert log.count(b"%032x" % span.get_span_context().trace_id) == stored
-
-
-def test_a_start_deletes_the_contexts_that_an_earlier_release_has_left(
-    tmp_path, start_tracing, monkeypatch
-):
-    start_tracing()
-    with connect(Stall, tmp_path) as stall, monkeypatch.context() as patch:
-        patch.setattr(Tasks, "_delete_trace", lambda *_: None)  # 0.3.0 does not know these rows
-        with tracer().start_as_current_span("request"):
-            stall.execute(Stall.sell, "a")
-            stall.execute(Stall.sell, "b", 99)
-        until(lambda: stall.query(Stall.backlog) == (1, 2))
-
-    with connect(Stall, tmp_path, host=True) as stall:
-        stall.execute(Stall.third)  # a query alone need not wait for the node
-        assert stall.query(Stall.backlog) == (1, 1)
 
 
 @pytest.mark.parametrize("suffix", [b"\xff", b"\x80", b"\x01", b"\xa1\x6btraceparent\x01"])

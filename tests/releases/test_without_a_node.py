@@ -1,5 +1,7 @@
 """The data of the first preview's classes is read as `docs/upgrade.md` says."""
 
+import asyncio
+import json
 import re
 import zipfile
 from pathlib import Path
@@ -7,6 +9,7 @@ from pathlib import Path
 import pytest
 from releases.data.d706cf8.ledger import Ledger, encode
 from releases.processes import unpacked
+from support.cli import cli
 
 from dengine_sm import NodeBuilder, NodeConfig, Outcome
 from dengine_sm.config import NodeSection
@@ -89,6 +92,19 @@ def notes():
     names = {"Notes": Notes}
     exec(READ_APPLICATION, names)
     return names["application"].notes
+
+
+async def create_node():
+    async with NodeBuilder(NodeConfig(NodeSection(data_dir=Path("new")))).build():
+        pass
+
+
+def loaded_keys():
+    """Load the file that the page's program has written into a new node; return its keys."""
+    asyncio.run(create_node())
+    cli("load", "keys.jsonl", "--target", "new")
+    lines = map(json.loads, cli("dump", "--target", "new").stdout.splitlines())
+    return {line["key"]: line["value"] for line in lines}
 
 
 def files():
@@ -186,7 +202,6 @@ def test_the_keys_of_a_machine_without_a_node_are_read(run_on_0_14, engine):
     else:
         run_on_0_14(WRITE_KEYS, f"dengine_sm_{engine.lower()}:create_{engine.lower()}")
 
-    names = {}
-    exec(READ_KEYS.replace("SQLite", engine).replace("sqlite", engine.lower()), names)
+    exec(READ_KEYS.replace("SQLite", engine).replace("sqlite", engine.lower()), {})
 
-    assert [*names["pairs"]] == [(b"key/%04d" % n, b"%d" % n) for n in range(1, 3000)]
+    assert loaded_keys() == {f"key/{number:04}": str(number) for number in range(1, 3000)}

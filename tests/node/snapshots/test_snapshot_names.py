@@ -99,17 +99,15 @@ def test_a_name_that_cannot_be_kept_is_refused_also_with_sessions(tmp_path, name
         store.publish(written, SnapshotMetadata(LogId(1, 1), checksum_of(written), ""), b"sessions")
 
 
-def test_a_file_named_like_the_metadata_is_overwritten_only_with_sessions(tmp_path, caplog):
+@pytest.mark.parametrize("sessions", [b"", b"sessions"])
+def test_a_file_named_like_the_metadata_is_refused(tmp_path, sessions):
     (store := SnapshotStore(tmp_path)).open()
     ((written := store.new_directory("taken")) / "SNAPSHOT").write_text("never read")
     metadata = SnapshotMetadata(LogId(1, 1), checksum_of(written), "")
     message = "a file named 'SNAPSHOT' into its snapshot; the node needs that name"
 
     with pytest.raises(SnapshotError, match=message):
-        store.publish(written, metadata)
-    store.publish(written, metadata, b"sessions").verify()
-
-    assert message in caplog.text
+        store.publish(written, metadata, sessions)
 
 
 def exists_in_any_case(path):
