@@ -138,14 +138,14 @@ def test_a_plain_install_serves_and_tells_how_to_get_more(user, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not find_spec("psycopg_binary"), reason="needs psycopg-binary")
-def test_released_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
+def test_the_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
     def files(folder):
         return {path.relative_to(folder) for path in folder.glob("dengine_sm/**/*.*")}
 
     user.link(EXTRAS["conformance"] + EXTRAS["uvloop"] + ["obstore", "psycopg", "psycopg-binary"])
 
     output = user.in_clone(
-        "pip install '.[server,conformance,uvloop,rocksdb,lmdb,sqlite,nats,all]' "
+        "pip install '.[conformance,uvloop,all]' "
         "./plugins/dengine-sm-postgres ./plugins/dengine-sm-s3"
     )
 

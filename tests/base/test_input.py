@@ -315,7 +315,7 @@ def test_letter_case_counts_between_two_similar_names(
     [
         ("dengine-sm backup - | dengine-sm verify --target /dev/stdin", "/dev/stdin: sound"),
         ("dengine-sm backup --json - > out.tar", '"file": "-"'),
-        ("echo text | dengine-sm verify --json -", '"path": "-"'),
+        ("echo text | dengine-sm verify --json --target -", '"path": "-"'),
         ("echo text | dengine-sm dump --target /dev/fd/3 3<&0", "error: /dev/fd/3: "),
         ("echo text | dengine-sm config check --json /dev/stdin", "/dev/stdin: cannot be read"),
         ("echo | dengine-sm config check /dev/stdin", "/dev/stdin: no problems"),

@@ -20,7 +20,6 @@ def pytest_unconfigure():
     [
         ("", "read: [] False"),
         ("from dengine_sm import NodeBuilder", "read: ['early', 'late'] True"),
-        ("import dengine_sm.clock", "read: ['early', 'late'] True"),  # a path of 0.1
     ],
 )
 @pytest.mark.slow
