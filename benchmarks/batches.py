@@ -20,7 +20,7 @@ from dengine_sm import Machine, command, connect
 _SINGLE_CALLS = 500
 
 
-class Stock(Machine, strict=True, needs_serve=True):
+class Stock(Machine):
     counts: dict[str, int]
 
     @command

@@ -69,7 +69,7 @@ class Visits(Part):
         self.visits += 1
 
 
-class Before(Visits, Machine, data_name="Shop", strict=True, needs_serve=True):
+class Before(Visits, Machine, data_name="Shop"):
     customers: Table[int, OldCustomer]
 
     @command
@@ -78,11 +78,11 @@ class Before(Visits, Machine, data_name="Shop", strict=True, needs_serve=True):
             self.customers[key] = OldCustomer(f"customer {key}", f"{key} Main Street")
 
 
-class Dropping(Visits, Machine, data_name="Shop", strict=True, needs_serve=True):
+class Dropping(Visits, Machine, data_name="Shop"):
     customers: Table[int, CustomerWithDrop]
 
 
-class Migrating(Visits, Machine, data_name="Shop", strict=True, needs_serve=True):
+class Migrating(Visits, Machine, data_name="Shop"):
     customers: Table[int, Customer]
     addresses: Table[int, str]
 

@@ -68,7 +68,7 @@ class Invoice:
     issued: datetime
 
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     customers: Table[int, Customer]
     invoices: Table[int, Invoice] = table(indexes=["status"])
     charges: int = 0

@@ -49,7 +49,7 @@ def compute(cost_ms: int) -> None:
         sum(range(1000))
 
 
-class Typed(Machine, needs_serve=True):
+class Typed(Machine):
     count: int = 0
 
     @command

@@ -36,7 +36,7 @@ _PEERS = sys.executable, "-m", "dengine_sm.cli", "peers"
 _ANSWER_S = 1.0
 
 
-class Counter(Machine, strict=True, needs_serve=True):
+class Counter(Machine):
     count: int = 0
 
     @command

@@ -63,7 +63,7 @@ def send_receipt(number: int, is_flaky: bool) -> None:
     service.execute(Shop.confirm, number)
 
 
-class Shop(Machine, strict=True, needs_serve=True, key_retention=timedelta(minutes=1)):
+class Shop(Machine, key_retention=timedelta(minutes=1)):
     orders: Table[int, Order] = table(indexes=["customer"])
     placed: int = 0
     tallies: dict[str, Tally]

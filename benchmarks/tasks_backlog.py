@@ -38,7 +38,7 @@ async def note_middle() -> None:
     _IS_READ.set()
 
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     @command
     def bill(self, first: int, end: int, middle: int) -> None:
         for invoice in range(first, end):

@@ -66,7 +66,7 @@ async def _ours(url: str, work: Workload) -> AsyncIterator[Drain]:
     options: Any = {} if work.concurrency == SHARED_SLOTS else {"concurrency": work.concurrency}
     job = task(**options)(work.function())
 
-    class Jobs(Machine, strict=True, needs_serve=True):
+    class Jobs(Machine):
         @command
         def add(self, count: int) -> None:
             for _ in range(count):

@@ -17,7 +17,7 @@ from dengine_sm import Machine, command, connect
 _TIMERS, _ROUNDS, _DELAY_S = 30_000, 3, 0.01
 
 
-class Reminders(Machine, strict=True, needs_serve=True):
+class Reminders(Machine):
     """Counts the timers that have run."""
 
     sent: int = 0

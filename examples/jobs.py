@@ -38,7 +38,7 @@ class LeaseLost(Rejected):
     """Another worker may have the job by now: the result must not be used."""
 
 
-class Jobs(Machine, strict=True, needs_serve=True):
+class Jobs(Machine):
     """Jobs wait, are leased to workers, and end as done or given up."""
 
     waiting: dict[int, Job]

@@ -22,7 +22,7 @@ class Bucket:
     filled: datetime
 
 
-class RateLimiter(Machine, strict=True, needs_serve=True):
+class RateLimiter(Machine):
     """Each client may make `burst` calls at once, and `per_second` in the long run."""
 
     buckets: dict[str, Bucket]

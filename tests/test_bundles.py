@@ -18,7 +18,7 @@ from dengine_sm import Machine, command, connect
 from dengine_sm.cli import main
 from dengine_sm.server._monitoring import status_page
 
-class Stock(Machine, strict=True):
+class Stock(Machine):
     count: int = 0
 
     @command

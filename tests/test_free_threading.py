@@ -71,7 +71,7 @@ def test_two_workers_keep_the_gil_off_and_print_no_warning(tmp_path, monkeypatch
     assert ended.stdout == "2 b'xx' False\n" * 2
 
 
-class Bank(Machine, strict=True):
+class Bank(Machine):
     accounts: Table[int, list[int]]
 
     @command

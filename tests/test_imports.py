@@ -94,7 +94,7 @@ with (counter := connect(Counter, {directory!r})).serve():
 """
 MACHINE = """
 from dengine_sm import Machine, command
-class Counter(Machine, strict=True, needs_serve=True):
+class Counter(Machine):
     total: int = 0
     @command
     def add(self, amount: int) -> None:
@@ -102,7 +102,7 @@ class Counter(Machine, strict=True, needs_serve=True):
 """
 CUSTOM = """
 from dengine_sm import SimpleStateMachine
-class Counter(SimpleStateMachine, strict=True):
+class Counter(SimpleStateMachine):
     needs_serve, total = True, 0
     def apply(self, command): self.total += int(command)
     def query(self, query): return b"%d" % self.total

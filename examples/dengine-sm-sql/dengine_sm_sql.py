@@ -40,7 +40,7 @@ DATES = ["date", "time", "datetime", "julianday", "unixepoch", "strftime", "time
 CLOCK = r"(?i)\b(now|localtime|utc|subsec|subsecond)\b"
 
 
-class Database(SimpleStateMachine, strict=True):
+class Database(SimpleStateMachine):
     """Runs each command as a transaction, and rejects SQL that could differ between replicas."""
 
     snapshot_format = "sql/1"

@@ -30,7 +30,7 @@ class Invoice:
     month: str
 
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     """Accounts, and the progress of each month's job."""
 
     accounts: Table[int, Account]

@@ -20,7 +20,7 @@ CHANGES_TABLE = (
 )
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     """Prices, and an outbox with their changes that the follower has not confirmed."""
 
     prices: dict[str, int]

@@ -21,7 +21,7 @@ from dengine_sm import Connection, Machine, Timer, command, connect
 REPORT_TABLE = "CREATE TABLE IF NOT EXISTS report AS SELECT 0 AS token, '' AS text"
 
 
-class Lease(Machine, strict=True, needs_serve=True):
+class Lease(Machine):
     """The right to work, which one caller holds at a time."""
 
     token: int = 0

@@ -60,11 +60,10 @@ AnyCommand = Annotated[Reserve | Release, Field(discriminator="kind")]
 COMMANDS: TypeAdapter[AnyCommand] = TypeAdapter(AnyCommand)
 
 
-class Stadium(SimpleStateMachine, strict=True):
+class Stadium(SimpleStateMachine):
     """The guest of each reserved seat."""
 
     snapshot_format = "stadium/1"
-    needs_serve = True
 
     def __init__(self) -> None:
         self.seats: Seats = {}

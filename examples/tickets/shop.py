@@ -60,7 +60,7 @@ class NoSuchTicket(Rejected):
     """No ticket has the number."""
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     """Sells each seat of a show once."""
 
     tickets: Table[int, Ticket] = table(indexes=["email"], unique=[("show", "seat")])

@@ -134,7 +134,7 @@ def test_a_move_a_copy_and_an_immutable_value_are_no_warning(code):
 def test_a_subclass_inherits_strict_or_sets_it():
     lenient = shop("self.owner = self.users[1]", is_strict=False)
 
-    class Strict(lenient, strict=True): ...
+    class Strict(lenient): ...
 
     class Later(Strict, version=2): ...
 
@@ -148,7 +148,7 @@ def test_a_subclass_inherits_strict_or_sets_it():
 
 
 def test_a_strict_machine_refuses_a_warning_of_its_first_state(tmp_path):
-    class Grid(Machine, strict=True):
+    class Grid(Machine):
         rows: list[list[int]]
 
         def __init__(self):
@@ -170,7 +170,7 @@ def test_a_strict_machine_refuses_the_unstored_attribute_of_a_part():
 def test_a_strict_machine_refuses_a_cron_expression_with_seconds():
     source = """
         from dengine_sm import cron
-        class Clock(Machine, strict=True):
+        class Clock(Machine):
             @cron("0 9 * * * *")
             @command
             def tick(self): ...

@@ -32,7 +32,7 @@ MONTH, LOWER = HistorySection("30d"), HistorySection("30d", "1MB")
 LIMIT, VALUE_BYTES = 16 << 20, 250_000
 
 
-class Album(Machine, strict=True, needs_serve=True):
+class Album(Machine):
     picture: bytes = b""
 
     @command

@@ -24,7 +24,7 @@ from concurrent.futures import ThreadPoolExecutor
 import dengine_sm
 from dengine_sm import Machine, command, query
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     names: list[str]
 
     @command

@@ -30,7 +30,7 @@ def charge(number: int) -> None:
         raise PermanentError(str(number))
     sys.modules["__main__"].db.execute(App.record, number)
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     paid: set[int]
     given_up: list[int]
 

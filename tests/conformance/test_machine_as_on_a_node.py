@@ -95,7 +95,7 @@ class Poll(Machine):
         return count_low(self)
 
 
-class StrictPoll(Poll, strict=True):
+class StrictPoll(Poll):
     pass
 
 

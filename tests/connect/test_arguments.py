@@ -35,7 +35,7 @@ ADDRESS = "127.0.0.1:1"
 HISTORY = HistorySection(max_age_s=60)
 
 
-class Service(Counter, needs_serve=True):
+class Service(Counter):
     pass
 
 

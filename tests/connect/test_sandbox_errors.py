@@ -31,7 +31,7 @@ async def awaited() -> None:
 async def forgetful() -> None:
     billing.execute(Billing.remind)
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     @command
     def start(self, kind: str) -> None:
         if kind == "timer":

@@ -44,7 +44,7 @@ def cancelling(names: list[str]) -> None:
     bank.execute(Bank.withdraw, current_task().id)
     work(names)
 
-class Bank(Machine, strict=True, needs_serve=True):
+class Bank(Machine):
     balances: dict[str, int]
     members: Table[int, str]
 

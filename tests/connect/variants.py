@@ -20,7 +20,7 @@ def hold_if_asked(amount):
         gate.wait(60)
 
 
-class Counter(Machine, needs_serve=True):
+class Counter(Machine):
     total: int = 0
 
     @command
@@ -35,7 +35,6 @@ class Counter(Machine, needs_serve=True):
 
 
 class BytesCounter(SimpleStateMachine):
-    needs_serve = True
     total = 0
 
     def apply(self, command):

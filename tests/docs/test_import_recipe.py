@@ -38,7 +38,7 @@ class Audited(Books, data_name="Books"):
         return dict(self.payments)
 
 
-class Archived(Machine, strict=True, needs_serve=True, data_name="Books"):
+class Archived(Machine, data_name="Books"):
     payments: Table[int, Payment]
     imports: dict[str, tuple[int, int]]
 

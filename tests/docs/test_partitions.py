@@ -26,7 +26,6 @@ on_both_logs = pytest.mark.parametrize("programs", ["directory", "postgres"], in
 
 class Notes:
     snapshot_format = "notes/1"
-    needs_serve = True
     text = b""
 
     def apply(self, command):

@@ -24,7 +24,7 @@ from dengine_sm import Machine, command, query
 
 logging.basicConfig(level=logging.INFO)
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     notes: dict[int, str]
 
     @command

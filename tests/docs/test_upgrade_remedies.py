@@ -30,7 +30,7 @@ class Invoice:
     due: datetime
     fee_euros: int
 
-class Shop(Machine, strict=True):
+class Shop(Machine):
     invoices: dict[int, Invoice]
     {timers}: dict[int, Timer]
     booked: list[int]

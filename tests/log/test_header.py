@@ -38,7 +38,7 @@ class Novels(Machine, data_name="Books"):
     sold: int = 0
 
 
-class StrictBooks(Books, strict=True):
+class StrictBooks(Books):
     pass
 
 

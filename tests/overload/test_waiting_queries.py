@@ -18,7 +18,7 @@ from dengine_sm._connect.calls import node_load
 may_end = threading.Event()
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     @query
     def report(self) -> None:
         may_end.wait(60)

@@ -17,7 +17,7 @@ def _compute():
         current().world.cluster.compute()
 
 
-class Lines(SimpleStateMachine, strict=True):
+class Lines(SimpleStateMachine):
     snapshot_format = "lines/1"
     has_reproducible_snapshots = True
     lines = ()
@@ -48,12 +48,12 @@ class Lines(SimpleStateMachine, strict=True):
         self.lines = json.loads(path.read_text())
 
 
-class NextLines(Lines, strict=True):
+class NextLines(Lines):
     snapshot_format = "lines/2"
     readable_formats = same_commands_as = ("lines/1",)
 
 
-class DearerLines(Lines, strict=True):
+class DearerLines(Lines):
     snapshot_format = "lines/2"
     readable_formats = ("lines/1",)
 
@@ -72,11 +72,11 @@ class DearerLines(Lines, strict=True):
         return 1
 
 
-class UncomparedLines(Lines, strict=True):
+class UncomparedLines(Lines):
     has_reproducible_snapshots = False
 
 
-class DearerUncomparedLines(DearerLines, strict=True):
+class DearerUncomparedLines(DearerLines):
     has_reproducible_snapshots = False
 
 

@@ -55,7 +55,7 @@ class Bookings(Part):
         return list(self.booked), list(self.cleared)
 
 
-class Euros(Bookings, Machine, strict=True, data_name="Ledger"):
+class Euros(Bookings, Machine, data_name="Ledger"):
     euros: dict[int, int]
 
     def _credit(self, account):
@@ -66,7 +66,7 @@ class Euros(Bookings, Machine, strict=True, data_name="Ledger"):
         return 100 * sum(self.euros.values())
 
 
-class Cents(Bookings, Machine, strict=True, data_name="Ledger"):
+class Cents(Bookings, Machine, data_name="Ledger"):
     cents: dict[int, int]
     receipts: dict[int, bytes]
 

@@ -54,7 +54,7 @@ def blocking_job(number: int) -> None:
     _work(number)
 
 
-class Office(Machine, strict=True, key_retention=5 * SECOND):
+class Office(Machine, key_retention=5 * SECOND):
     notes: list[tuple[str, float]]
 
     @command

@@ -11,7 +11,7 @@ from dengine_sm import Machine, command, migration, query
 pytestmark = pytest.mark.slow
 
 
-class Old(Machine, strict=True, data_name="Delays"):
+class Old(Machine, data_name="Delays"):
     delays: list[int]
 
     @command
@@ -19,7 +19,7 @@ class Old(Machine, strict=True, data_name="Delays"):
         self.delays = delays
 
 
-class New(Machine, strict=True, data_name="Delays"):
+class New(Machine, data_name="Delays"):
     total: int = 0
 
     @migration("delays")

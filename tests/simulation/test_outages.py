@@ -11,7 +11,7 @@ from dengine_sm import Machine, SimpleStateMachine, command, migration
 pytestmark = pytest.mark.slow
 
 
-class Old(Machine, strict=True, data_name="Till"):
+class Old(Machine, data_name="Till"):
     euros: list[int]
 
     @command
@@ -19,7 +19,7 @@ class Old(Machine, strict=True, data_name="Till"):
         self.euros.append(1)
 
 
-class Migrating(Machine, strict=True, data_name="Till"):
+class Migrating(Machine, data_name="Till"):
     cents: list[int]
 
     @migration("euros")
@@ -31,7 +31,7 @@ class Migrating(Machine, strict=True, data_name="Till"):
         self.cents.append(100)
 
 
-class Adding(SimpleStateMachine, strict=True):
+class Adding(SimpleStateMachine):
     snapshot_format = "sum/1"
     total = 0
     factor = 1
@@ -50,7 +50,7 @@ class Adding(SimpleStateMachine, strict=True):
         self.total = int(path.read_text())
 
 
-class Doubling(Adding, strict=True):
+class Doubling(Adding):
     snapshot_format = "sum/2"
     readable_formats = ("sum/1",)
     factor = 2

@@ -30,7 +30,7 @@ class Customer:
     name: str
     street: str
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     customers: Table[int, Customer]
     visits: int = 0
 {_CALLS}"""
@@ -54,7 +54,7 @@ class Customer:
 class Old:
     street: str
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     customers: Table[int, Customer]
     addresses: Table[int, str]
     visits: int = 0
@@ -85,7 +85,7 @@ def shop(body, records="", strict=True):
         HEAD,
         records,
         f"class Calls(Part):{_CALLS}",
-        f"class Shop(Calls, Machine, strict={strict}, needs_serve=True):\n        {body}",
+        f"class Shop(Calls, Machine, strict={strict}):\n        {body}",
     )
 
 

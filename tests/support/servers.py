@@ -254,7 +254,7 @@ def slots_after(number: int) -> dict[int, int]:
     return {one % 3: one for one in islice(range(number, 0, -1), 3)}
 
 
-class Ring(Machine, strict=True):
+class Ring(Machine):
     slots: dict[int, int]
 
     @command

@@ -8,7 +8,7 @@ from dengine_sm import Machine, SimpleStateMachine, command, query
 COST_S = 0.02
 
 
-class Typed(Machine, needs_serve=True):
+class Typed(Machine):
     numbers: list[int]
 
     @command
@@ -22,8 +22,6 @@ class Typed(Machine, needs_serve=True):
 
 
 class Custom(SimpleStateMachine):
-    needs_serve = True
-
     def __init__(self):
         self.numbers = []
 

@@ -6,7 +6,7 @@ import sys
 from dengine_sm import Rejected, SimpleStateMachine, connect
 
 
-class Till(SimpleStateMachine, strict=True):
+class Till(SimpleStateMachine):
     snapshot_format, needs_serve = "till/1", True
     fee, total = 1, 0
 

@@ -12,7 +12,7 @@ from dengine_sm import Machine, command, connect
 from dengine_sm.plugin_support import log_options
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     sold: int = 0
     note: str = ""
 

@@ -163,7 +163,7 @@ async def test_a_newer_format_is_no_damage(etcd, caplog, listed):
     assert "damaged" not in caplog.text
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     payees: list[str]
 
     @command

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 LARGE = "but its share of the quota is 3.2 MiB"
 
 
-class Printer(Machine, strict=True, needs_serve=True):
+class Printer(Machine):
     archive: list[bytes]
 
     @command

@@ -49,7 +49,7 @@ def executed(code, state):
     return repr(names["seen"])
 
 
-class Shop(Machine, strict=True):
+class Shop(Machine):
     rows: Table[int, Row] = table(unique=["n"])
     named: dict[int, Row]
     queue: list[Row]

@@ -29,7 +29,7 @@ class Order:
     seat: int | None = None
 
 
-class Shop(Machine, strict=True):
+class Shop(Machine):
     orders: Table[int, Order] = table(indexes=["show", ("show", "seat")])
     pairs: Table[tuple[int | None, int | None], int]
     copied: list[int]
@@ -147,7 +147,7 @@ def test_a_key_is_in_a_slice_as_in_its_selection():
 
 
 def test_a_query_returns_a_slice():
-    class Pages(Machine, strict=True):
+    class Pages(Machine):
         rows: Table[int, str]
 
         @query

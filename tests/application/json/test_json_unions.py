@@ -233,7 +233,7 @@ class Account(Machine):
         return self.booked
 
 
-class StrictAccount(Account, strict=True):
+class StrictAccount(Account):
     pass
 
 

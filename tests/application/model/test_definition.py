@@ -208,7 +208,7 @@ def test_a_rejection_whose_fields_do_not_fit_arrives_as_a_plain_one() -> None:
 
 
 def test_an_empty_default_and_a_missing_none_are_accepted() -> None:
-    class Plain(Machine, strict=True):
+    class Plain(Machine):
         names: dict[str, int] = {}  # noqa: RUF012
         queue: list[int] = []  # noqa: RUF012
         seen: set[int] = set()  # noqa: RUF012

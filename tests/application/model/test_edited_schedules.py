@@ -17,7 +17,7 @@ SOURCE = """
 from dengine_sm import cron, every
 runs = []
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     {schedule}
     @command
     def {name}(self, due: datetime) -> None:

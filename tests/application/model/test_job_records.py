@@ -14,7 +14,7 @@ from dengine_sm.application._model.task_tables import Tasks
 def chime(times: int) -> None: ...
 
 
-class Bell(Machine, strict=True):
+class Bell(Machine):
     paused: list[tuple[int, int, bytes]]
 
     @command

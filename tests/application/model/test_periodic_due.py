@@ -25,7 +25,7 @@ class Invoices(Part):
         runs.append(str(locals().get("due")))
         {ending}
 
-class Billing(Invoices, Machine, strict=True):
+class Billing(Invoices, Machine):
     @command
     def later(self) -> None:
         self.call_later(timedelta(days=18), Billing.bill, *[self.now] * len(Billing.bill.arguments))

@@ -7,7 +7,7 @@ import pytest
 from dengine_sm import CommandFailed, Machine, Rejected, command, connect
 
 
-class Billing(Machine, strict=True, needs_serve=True):
+class Billing(Machine):
     invoices: dict[int, int]
 
     @command

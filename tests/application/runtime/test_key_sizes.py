@@ -17,7 +17,7 @@ from dengine_sm.log.store import Space
 MIB = 1 << 20
 
 
-class Printer(Machine, strict=True, needs_serve=True):
+class Printer(Machine):
     pages: int = 0
 
     @command

@@ -16,7 +16,7 @@ from dengine_sm.application._runtime import write_lease
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
-class Old(Machine, strict=True, data_name="Delays"):
+class Old(Machine, data_name="Delays"):
     delays: list[int]
 
     @command
@@ -24,7 +24,7 @@ class Old(Machine, strict=True, data_name="Delays"):
         self.delays = delays
 
 
-class New(Machine, strict=True, data_name="Delays"):
+class New(Machine, data_name="Delays"):
     total: int = 0
 
     @migration("delays")

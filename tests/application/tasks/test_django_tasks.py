@@ -106,7 +106,7 @@ async def short(statement: str, alias: str) -> None:
 def wrapped(statement: str, alias: str) -> None:
     return short(statement, alias)
 
-class Shop(Machine, needs_serve=True):
+class Shop(Machine):
     @command
     def order(self, name: str, arguments: list[str]) -> None:
         after_commit(globals()[name], *arguments)

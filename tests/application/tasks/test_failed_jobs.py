@@ -40,7 +40,7 @@ class Dunning(Part):
         handled.append("dun")
         {ending}
 
-class Billing(Dunning, Machine, strict=True):
+class Billing(Dunning, Machine):
     @command
     def start(self, name: str, number: int = 0) -> str:
         return after_commit(globals()[name], number)

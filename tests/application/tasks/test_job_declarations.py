@@ -35,7 +35,7 @@ class Invoice:
 def charge(invoice: Invoice, card: Annotated[str, Secret] = "", {parameter}) -> None:
     raise OSError("down") if invoice.number else PermanentError("declined")
 
-class Billing(Machine, strict=True):
+class Billing(Machine):
     given_up: list[str]
 
     @command
@@ -154,7 +154,7 @@ def test_a_hidden_schedule_gets_one_warning_and_does_not_run(caplog, decorator, 
         @command
         def hidden(self) -> None: ...
 
-    class App(Jobs, Machine, strict=True):
+    class App(Jobs, Machine):
         @every(timedelta(days=1))
         @command
         @wrapped
@@ -174,7 +174,7 @@ def test_a_factory_of_tasks_gets_a_warning_even_under_strict(caplog):
             def pay_{id(caplog)}() -> None: ...
             return pay_{id(caplog)}
 
-        class App(Machine, strict=True):
+        class App(Machine):
             @command
             def settle(self) -> str:
                 return after_commit(bank)

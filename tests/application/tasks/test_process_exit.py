@@ -25,7 +25,7 @@ def upload() -> None:
     except RuntimeError as exc:
         raise OSError("no upload") from exc
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     @command
     def order(self) -> None:
         after_commit(upload)

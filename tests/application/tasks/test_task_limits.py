@@ -44,7 +44,7 @@ language = contextvars.ContextVar("language", default="en")
     begun.append("urgent")
     step(number)
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     @command
     def add(self, count: int, name: str = "bulk") -> list[str]:
         return [after_commit(globals()[name], number) for number in range(count)]

@@ -66,7 +66,7 @@ def remind(day: dt.date, at: dt.datetime) -> None:
     HAS_SENT.set()
 
 
-class Diary(Machine, strict=True):
+class Diary(Machine):
     last: dt.date | None = None
     visits: Table[dt.datetime, Visit] = table(indexes=["day"])
     counts: dict[dt.date, int]
@@ -192,7 +192,7 @@ def run_errand() -> None:
     errand.may_end.wait()
 
 
-class Errands(Machine, strict=True):
+class Errands(Machine):
     @command
     def begin(self) -> None:
         after_commit(run_errand)
@@ -252,7 +252,7 @@ with freeze_time("2030-01-31"):
     from datetime import UTC, date, datetime
     from dengine_sm import Machine, command, connect, query
 
-    class Log(Machine, strict=True):
+    class Log(Machine):
         days: dict[date, datetime]
 
         @command

@@ -153,7 +153,7 @@ class Meeting:
     at: datetime
 
 
-class Diary(Machine, strict=True):
+class Diary(Machine):
     by_time: dict[datetime, int]
     rows: Table[datetime, Meeting] = table(indexes=["at"])
     either: list[datetime] | list[str] | None

@@ -19,7 +19,7 @@ from dengine_sm.application.failures import error_of
 GONE = "no command 'add' of version 1: 1 is in force"
 
 
-class Stock(Machine, strict=True, needs_serve=True, version=1):
+class Stock(Machine, version=1):
     @command
     def add(self, code: str = "0", name: str = "none") -> str:
         return f"{code} {name}"
@@ -29,7 +29,7 @@ class Stock(Machine, strict=True, needs_serve=True, version=1):
         raise Rejected(text * times)
 
 
-class NewStock(Machine, strict=True, needs_serve=True, version=1, data_name="Stock"):
+class NewStock(Machine, version=1, data_name="Stock"):
     @query
     def add(self, code: str, name: str) -> str:
         return name

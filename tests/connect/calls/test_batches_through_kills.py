@@ -16,7 +16,7 @@ KILLS = 3 * EFFORT
 MACHINE = """
 from dengine_sm import Machine, command, query
 
-class App(Machine, needs_serve=True):
+class App(Machine):
     count: int = 0
 
     @command
@@ -38,7 +38,6 @@ CUSTOM = """
 from dengine_sm import SimpleStateMachine
 
 class App(SimpleStateMachine):
-    needs_serve = True
     count = 0
 
     def apply(self, command):

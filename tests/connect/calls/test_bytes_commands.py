@@ -27,7 +27,7 @@ class SameCommands(DeclaredHundreds):
     same_commands_as = ("sum/1",)
 
 
-class Strict(DeclaredHundreds, strict=True):
+class Strict(DeclaredHundreds):
     pass
 
 

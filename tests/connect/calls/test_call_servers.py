@@ -48,7 +48,7 @@ class CheckedSum(Sum):
         return super().query(query)
 
 
-class StrictHundreds(Hundreds, strict=True):
+class StrictHundreds(Hundreds):
     pass
 
 

@@ -38,7 +38,7 @@ CELL = """
     class Point:
         x: int
 
-    class Plane(Machine, needs_serve=True):
+    class Plane(Machine):
         @query
         def moved(self, point: Point) -> Point:
             assert type(point) is Point
@@ -46,7 +46,7 @@ CELL = """
 """
 
 
-class Tally(Machine, needs_serve=True):
+class Tally(Machine):
     total: int = 0
 
     @command
@@ -248,7 +248,7 @@ def test_a_forwarded_watch_pauses_in_an_outage_and_then_begins_again(
 def test_opening_a_connection_shows_that_its_newer_code_cannot_read_the_state(
     service, connecting, finished, tmp_path
 ):
-    class Edited(Machine, needs_serve=True, data_name="Tally"):
+    class Edited(Machine, data_name="Tally"):
         total: bytes = b""
 
     service.execute(Tally.add, 1)

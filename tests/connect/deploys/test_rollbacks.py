@@ -14,7 +14,7 @@ from dengine_sm import Machine, command, connect
 from dengine_sm._connect.election.worker import WorkerState
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     count: int = 0
 
     @command
@@ -23,7 +23,7 @@ class Shop(Machine, strict=True, needs_serve=True):
         return self.count
 
 
-class Later(Machine, strict=True, needs_serve=True, data_name="Shop"):
+class Later(Machine, data_name="Shop"):
     count: int = 0
     returned: int = 0
 

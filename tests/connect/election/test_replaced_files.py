@@ -18,7 +18,7 @@ from dengine_sm._connect.election import loaded_code
 MACHINE = """
 from dengine_sm import Machine, command
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     @command
     def sell(self) -> int:
         return 10
@@ -29,7 +29,7 @@ def sell(shop):
 CUSTOM = """
 from dengine_sm import SimpleStateMachine
 
-class App(SimpleStateMachine, strict=True):
+class App(SimpleStateMachine):
     snapshot_format = "app/1"
 
     def apply(self, command):

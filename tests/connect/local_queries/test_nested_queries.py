@@ -13,7 +13,7 @@ from dengine_sm import ClientError, Machine, command, connect, migration, query
 hooks = []
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     orders: dict[int, int]
 
     @command
@@ -103,7 +103,7 @@ def test_a_nested_query_outlasts_a_lock_that_stays_held(opened, role):
 
 
 def test_a_query_within_the_dry_run_of_another_leaves_no_stale_preview(opened, tmp_path):
-    class Shop(Machine, strict=True, needs_serve=True):
+    class Shop(Machine):
         sold: dict[int, int]
 
         @migration("orders")

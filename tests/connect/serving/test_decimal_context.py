@@ -35,7 +35,7 @@ def in_thread() -> None:
 async def on_loop() -> None:
     seen.append(third())
 
-class Billing(Machine, strict=True):
+class Billing(Machine):
     amounts: dict[str, str]
 
     @command
@@ -69,8 +69,7 @@ class Converted(Billing, version=2):
         seen.append(text := third())
         return text.encode()
 
-class Till(SimpleStateMachine, strict=True):
-    needs_serve = True
+class Till(SimpleStateMachine):
     def apply(self, command): return str(Decimal(2) / 3).encode()
     def query(self, query): return b""
     def save(self, path): path.write_text("")

@@ -16,7 +16,7 @@ from support.variants import spread, usually
 from dengine_sm import ClientError, connect, connect_async
 
 
-class Strict(Hundreds, strict=True):
+class Strict(Hundreds):
     pass
 
 

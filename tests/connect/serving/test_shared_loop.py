@@ -24,7 +24,7 @@ def decorated(function):
 async def job() -> None:
     await step()
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     @command
     def start(self, count: int = 1) -> None:
         for _ in range(count):

@@ -26,7 +26,7 @@ def send(timer: str, price: int) -> None:
     with Path(os.environ["ROOT"], "jobs").open("a") as file:
         print(timer, NAME, price, PRICE, file=file)
 
-class App(Machine, strict=True, needs_serve=True):
+class App(Machine):
     quotes: int = 0
 
     @every(timedelta(seconds=0.3))

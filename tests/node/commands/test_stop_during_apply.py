@@ -15,7 +15,7 @@ from dengine_sm.node._internal import core_of
 async def test_a_stop_ends_once_the_running_apply_returns(tmp_path, commands):
     applied, may_return = [], threading.Event()
 
-    class Slow(SimpleStateMachine, strict=True):
+    class Slow(SimpleStateMachine):
         snapshot_format = "slow/1"
         count = 0
 

@@ -45,7 +45,7 @@ class Old(Lenient):
     snapshot_format = "notes/1"
 
 
-class Strict(Lenient, strict=True):
+class Strict(Lenient):
     pass
 
 
