@@ -46,7 +46,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     Secrets are masked. Only its owner can read the file, and it replaces no file except an earlier
     export. On a server, it needs the role root.
 
-    TMPDIR needs room for three times a backup, and the directory of FILE for twice the file. Memory
+    TMPDIR needs room for three times a backup, and the directory of FILE for the file. Memory
     is bounded, except that a key-value store's log after the snapshot is replayed in memory. It
     refuses a custom state machine, and a log index at which a conversion is running; `dump
     --machine` reads the latter.

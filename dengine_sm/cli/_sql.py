@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from datetime import UTC
+from itertools import groupby
 from pathlib import Path
-from types import NoneType
-from typing import Any
 
 import attrs
 
@@ -17,7 +15,9 @@ from dengine_sm._base.points_in_time import shown
 from dengine_sm._base.sql_names import distinct, quoted
 from dengine_sm._history.source import LogRange
 from dengine_sm.application._hosted.admin.past_rows import rows_at
+from dengine_sm.application._hosted.mirror.column_types import EXACT_TEXT, SQLITE
 from dengine_sm.application._inspect import tabular
+from dengine_sm.application._inspect.sqlite_values import SqlValue
 from dengine_sm.application._model import schema_reader
 from dengine_sm.cli._dump import is_key_value
 from dengine_sm.cli._load import keys_of
@@ -26,7 +26,6 @@ from dengine_sm.errors import StorageError
 
 _ABOUT = "_export"
 _PROGRESS_ROWS = 1000
-_DECLARED = {int: "INTEGER", float: "REAL", str: "TEXT", bytes: "BLOB"}
 
 
 @attrs.frozen
@@ -36,7 +35,20 @@ class Written:
     tables: dict[str, int] = attrs.field(factory=dict)
     """The number of rows of each table, by the table's name."""
     notes: list[str] = attrs.field(factory=list)
-    """Notes for the user on renamed tables and columns, and on values of unusual types."""
+    """Notes for the user on renamed tables and columns."""
+
+
+@attrs.frozen
+class _Table:
+    """A table to write; its names may still have to be adapted to SQLite."""
+
+    name: str
+    columns: Sequence[tuple[str, str]]
+    """The name of each column, and the kind of its values; see `tabular.kind_of`."""
+    rows: Iterable[Sequence[SqlValue]]
+    size: int | None
+    with_text: Sequence[int] = ()
+    """The list `tabular.Columns.with_text`, which can grow while `rows` is read."""
 
 
 def write_database(
@@ -44,33 +56,31 @@ def write_database(
 ) -> Written:
     """Export the state at the end of `log_range` as the SQLite database `file`.
 
-    `file` must be in an empty directory. Errors call the file `shown_as`. With `reveals`, values
-    that are marked as secret are exported too.
+    Errors call the file `shown_as`. With `reveals`, values that are marked as secret are exported
+    too.
     """
     written = Written()
     version = None
     machine = None
     with ExitStack() as stack:
         if is_key_value(log_range):
-            columns = [("key", str), ("value", str), ("ttl_ms", int)]
+            columns = [("key", "str"), ("value", "str"), ("ttl_ms", "int")]
             keys = keys_of(log_range, scratch)
             items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
-            tables = [tabular.Flat("keys", columns, items, None)]
+            tables = [_Table("keys", columns, items, None)]
         else:
             rows = stack.enter_context(rows_at(log_range, scratch, progress_bar("reading")))
             machine = log_range.data_name
             version = schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()
-            tables = [tabular.flattened(field, written.notes, reveals=reveals) for field in fields]
+            tables = [_table_of(field, written.notes, reveals=reveals) for field in fields]
 
         time_ms = log_range.last.time_ms
         facts = machine, version, log_range.last.index, shown(time_ms, UTC) if time_ms else None
-        columns = [("machine", str), ("version", int), ("position", int), ("time", str)]
+        columns = [("machine", "str"), ("version", "int"), ("position", "int"), ("time", "str")]
         try:
             with closing(sqlite3.connect(file, isolation_level=None)) as database:
-                _write(
-                    database, file, [tabular.Flat(_ABOUT, columns, [facts], 1), *tables], written
-                )
+                _write(database, [_Table(_ABOUT, columns, [facts], 1), *tables], written)
         except (sqlite3.Error, OverflowError) as exc:  # OverflowError for a text of 2 GiB
             raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
 
@@ -85,12 +95,16 @@ def _text(data: bytes) -> str | bytes:
         return data
 
 
-def _write(
-    database: sqlite3.Connection, file: Path, tables: list[tabular.Flat], out: Written
-) -> None:
-    database.execute("ATTACH ? AS staged", [os.fsencode(file.with_name("staged"))])
-    for schema in ("main", "staged"):
-        database.executescript(f"PRAGMA {schema}.journal_mode=OFF; PRAGMA {schema}.synchronous=OFF")
+def _table_of(field: schema_reader.StoredField, notes: list[str], *, reveals: bool) -> _Table:
+    columns = tabular.Columns(field, reveals=reveals)
+    if columns.is_too_wide:
+        notes.append(f"{field.name}: has too many fields for SQLite; 'value' has them as JSON")
+    kinds = [(name, tabular.kind_of(shape, reveals=reveals)) for name, shape in columns.shapes]
+    return _Table(field.name, kinds, columns.rows(field.items()), field.size, columns.with_text)
+
+
+def _write(database: sqlite3.Connection, tables: list[_Table], out: Written) -> None:
+    database.executescript("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF")
 
     database.execute("BEGIN")
     names = distinct([table.name for table in tables], reserved="sqlite_")
@@ -100,57 +114,54 @@ def _write(
         for table, name in zip(tables, names, strict=True):
             if name != table.name:
                 out.notes.append(f"the field {table.name!r} is the table {name!r}")
-            size, classes = _stage(database, table, advance)
-            columns = ", ".join(_declarations(table, classes, out.notes))
-            database.execute(f"CREATE TABLE main.{quoted(name)} ({columns})")
-            database.execute(f"INSERT INTO main.{quoted(name)} SELECT * FROM staged.rows")  # noqa: S608 - quoted
-            database.execute("DROP TABLE staged.rows")
-            out.tables[name] = size
+            rows = _with_progress(table.rows, advance)
+            out.tables[name] = _write_table(database, quoted(name), table, rows, out.notes)
 
     database.execute("COMMIT")
 
 
-def _stage(
-    database: sqlite3.Connection, table: tabular.Flat, report: Callable[[int], object]
-) -> tuple[int, list[set[type]]]:
-    """Write a table's rows into an untyped staging table, and note the classes of its values.
-
-    Return the number of rows, and the classes in each column. The caller declares a column's type
-    only once its values are known, because a column of type INTEGER would round a number that needs
-    more than 64 bits.
-    """
-    width = len(table.columns)
-    seen: set[tuple[type, ...]] = set()
-    size = 0
-
-    def noted() -> Iterator[Sequence[Any]]:
-        nonlocal size
-        for size, row in enumerate(table.rows, 1):
-            seen.add(tuple(map(type, row)))
-            if not size % _PROGRESS_ROWS:
-                report(_PROGRESS_ROWS)
-                note_classes()
-            yield row
-
-    def note_classes() -> None:
-        for known, column in zip(classes, zip(*seen, strict=True), strict=False):
-            known.update(column)
-        seen.clear()
-
-    classes: list[set[type]] = [set() for _ in table.columns]
-    database.execute(f"CREATE TABLE staged.rows ({', '.join(f'c{n}' for n in range(width))})")
-    database.executemany(f"INSERT INTO staged.rows VALUES ({', '.join('?' * width)})", noted())  # noqa: S608 - no data
-    note_classes()
-    report(size % _PROGRESS_ROWS)
-    return size, classes
-
-
-def _declarations(table: tabular.Flat, classes: list[set[type]], notes: list[str]) -> Iterator[str]:
+def _write_table(
+    database: sqlite3.Connection,
+    quoted_name: str,
+    table: _Table,
+    rows: Iterable[Sequence[SqlValue]],
+    notes: list[str],
+) -> int:
+    """Create and fill one table, and return the number of its rows."""
     names = distinct([name for name, _ in table.columns])
-    for name, (wanted, usual), column_classes in zip(names, table.columns, classes, strict=True):
+    second_names = tabular.second_names(names)
+    declarations = []
+    for name, (wanted, kind) in zip(names, table.columns, strict=True):
         if name != wanted:
             notes.append(f"{table.name}: the field {wanted!r} is the column {name!r}")
-        first, *others = sorted(_DECLARED[cls] for cls in column_classes - {NoneType} or [usual])
-        if others:
-            notes.append(f"{table.name}: the column {name!r} has {' and '.join([first, *others])}")
-        yield quoted(name) if others else f"{quoted(name)} {first}"
+        column_type, _ = SQLITE.get(kind, SQLITE["str"])
+        declarations.append(f"{quoted(name)} {column_type}")
+
+    def add_second_columns() -> None:
+        for position in table.with_text[len(declarations) - len(names) :]:
+            declaration = f"{quoted(second_names[position])} {EXACT_TEXT}"
+            database.execute(f"ALTER TABLE {quoted_name} ADD COLUMN {declaration}")
+            declarations.append(declaration)
+            if note := tabular.note_on_second_name(names[position], second_names[position]):
+                notes.append(f"{table.name}: {note}")
+
+    database.execute(f"CREATE TABLE {quoted_name} ({', '.join(declarations)})")
+    add_second_columns()
+
+    size = 0
+    for width, equally_long in groupby(rows, len):
+        add_second_columns()
+        statement = f"INSERT INTO {quoted_name} VALUES ({', '.join('?' * width)})"  # noqa: S608 - quoted
+        size += database.executemany(statement, equally_long).rowcount
+    return size
+
+
+def _with_progress(
+    rows: Iterable[Sequence[SqlValue]], advance: Callable[[int], object]
+) -> Iterator[Sequence[SqlValue]]:
+    done = 0
+    for done, row in enumerate(rows, 1):
+        if not done % _PROGRESS_ROWS:
+            advance(_PROGRESS_ROWS)
+        yield row
+    advance(done % _PROGRESS_ROWS)

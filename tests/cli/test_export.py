@@ -18,13 +18,13 @@ from support.shell import Shell
 from support.site import site, version_2
 
 from dengine_sm import NodeBuilder, connect
-from dengine_sm.application._inspect import tabular
+from dengine_sm.application._inspect import sqlite_values
 from dengine_sm.config import load_config
 from dengine_sm.kv import Delete, Put, encode_command
 
 
 def do(machine, *commands):
-    with connect(machine, "./data") as service:
+    with connect(machine, "./data") as service, service.serve():
         for code in commands:
             service.execute(machine.do, code)
 
@@ -73,21 +73,57 @@ class Name(pydantic.RootModel[str]):
 TOKYO = "datetime(2030, 1, 2, 3, tzinfo=ZoneInfo('Asia/Tokyo'))"
 CELLS = [
     ("int", "[True, -2**63, 2**63 - 1]", "INTEGER", [1, -(2**63), 2**63 - 1]),
-    ("int", "[1, 2**63, 10**5000]", "", [1, str(2**63), "1" + "0" * 5000]),
     ("int | None", "[None]", "INTEGER", [None]),
     ("float", "[1, 0.1, float('inf')]", "REAL", [1.0, 0.1, float("inf")]),
-    ("float", "[float('nan'), 2**53 + 1]", "", ["NaN", 2**53 + 1]),
-    ("Decimal", "[Decimal('1.10'), Decimal('1' * 40)]", "TEXT", ["1.10", "1" * 40]),
     ("str", """['007', 'a\\0b', "');--", '']""", "TEXT", ["007", "a\0b", "');--", ""]),
     ("bytes", "[b'a', b'\\xff']", "BLOB", [b"a", b"\xff"]),
-    ("datetime", f"[{TOKYO}]", "TEXT", ["2030-01-02T03:00:00+09:00"]),
-    ("timedelta", "[timedelta(seconds=1.5), timedelta(40000)]", "", [1.5, "40000d"]),
+    ("timedelta", "[timedelta(seconds=1.5)]", "REAL", [1.5]),
     ("UUID", "[UUID(int=1)]", "TEXT", ["00000000-0000-0000-0000-000000000001"]),
     ("int | str | Plan | None", "[1, '1', Plan.FREE, None]", "", [1, "1", "FREE", None]),
     ("str | Address | None", "['é', Address('b'), None]", "TEXT", ['"é"', '{"city": "b"}', None]),
     ("Name", "[Name('a')]", "TEXT", ["a"]),
     ("set[int]", "[{10, 9}]", "TEXT", ["[9, 10]"]),
 ]
+WITH_TEXT = [
+    (
+        "int",
+        "[1, 2**63, 10**5000]",
+        "INTEGER",
+        [(1, None), (2.0**63, str(2**63)), (sys.float_info.max, "1" + "0" * 5000)],
+    ),
+    ("float", "[float('nan'), 2**53 + 1]", "REAL", [(None, "NaN"), (2.0**53, str(2**53 + 1))]),
+    (
+        "Decimal",
+        "[Decimal('1.10'), Decimal('1' * 40)]",
+        "REAL",
+        [(1.1, "1.10"), (float("1" * 40), "1" * 40)],
+    ),
+    (
+        "datetime",
+        f"[{TOKYO}]",
+        "TEXT",
+        [("2030-01-01T18:00:00+00:00", "2030-01-02T03:00:00+09:00")],
+    ),
+    ("time", "[time.fromisoformat('03:00+01:00')]", "TEXT", [("02:00:00+00:00", "03:00:00+01:00")]),
+    (
+        "timedelta",
+        "[timedelta(1), timedelta(40000)]",
+        "REAL",
+        [(86400.0, None), (3456e6, "40000d")],
+    ),
+]
+
+
+def test_a_value_in_another_form_keeps_its_exact_text():
+    fields = "\n    ".join(f"f{n}: list[{hint}]" for n, (hint, *_) in enumerate(WITH_TEXT))
+    machine = site(("class Seat", VALUES + "class Seat"), Site=fields)
+    do(machine, *(f"self.f{n}.extend({values})" for n, (_, values, *_) in enumerate(WITH_TEXT)))
+
+    assert "note" not in export().stderr
+
+    for n, (hint, _, declared, expected) in enumerate(WITH_TEXT):
+        assert columns(f"f{n}")[1:] == [("value", declared), ("value_exact", "TEXT")], hint
+        assert repr(select(f"SELECT value, value_exact FROM f{n}")) == repr(expected)
 
 
 def test_no_value_is_changed_by_its_column():
@@ -106,7 +142,8 @@ def test_no_value_is_changed_by_its_column():
 def test_each_kind_of_field_is_a_table():
     do(
         site(Site="tags: set[Seat]\n    motto: str = 'hi'"),
-        "for n in (9, 2, 5): self.users[n] = self.named[str(n)] = User('u', n, home=Address('x'))",
+        "for n in (9, 2, 5): self.users[n] = User('u', n, home=Address('x'))",
+        "for n in (9, 2, 5): self.named[str(n)] = User('u', n)",
         "del self.users[5], self.named['2']; self.seats[Seat(1)] = 7; self.tags.add(Seat(3))",
     )
 
@@ -159,7 +196,10 @@ def test_secrets_are_masked_unless_asked_for():
     machine = site(
         ("class Seat", VALUES + "class Seat"), Site="a: list[Login]\n    b: Login | None"
     )
-    do(machine, "self.b = Login(password='hunter2', x=1); self.a.append(self.b)")
+    do(
+        machine,
+        "self.b = Login(password='hunter2', x=1); self.a.append(self.b.model_copy(deep=True))",
+    )
 
     export()
     assert b"hunter2" not in Path("out.sqlite").read_bytes() + str(dump()).encode()
@@ -222,8 +262,8 @@ def test_values_that_await_a_converter_need_the_code():
 
 def test_a_dump_without_code_equals_that_of_the_primary_worker():
     machine = site(Site="tags: set[int]")
-    with connect(machine, "./data") as service:
-        service.execute(machine.do, "self.owner = self.users[1] = self.named['a'] = User('a')")
+    with connect(machine, "./data") as service, service.serve():
+        service.execute(machine.do, "self.owner, self.users[1], self.named['a'] = map(User, 'aaa')")
         service.execute(machine.do, "self.queue.append(User('q')); self.tags.add(4)")
         head, *lines = map(json.loads, cli("dump", "--target", "data").stdout.splitlines())
         service.execute(machine.do, "self.users.clear()")
@@ -269,7 +309,7 @@ def test_a_failed_export_leaves_the_earlier_one(monkeypatch):
         text=True,
         check=False,
     )
-    monkeypatch.setattr(tabular, "_scalar", interrupt)
+    monkeypatch.setattr(sqlite_values, "column_value", interrupt)
     export(code=130)
 
     assert (full.returncode, "error: out.sqlite: cannot write" in full.stderr) == (4, True)

@@ -176,25 +176,43 @@ def comparable(value):
     return "NaN" if isinstance(value, float | Decimal) and Decimal(value).is_nan() else value
 
 
+def column_names(database, table):
+    return [name for (name,) in database.execute("SELECT name FROM pragma_table_info(?)", [table])]
+
+
+def second_of(name, columns):
+    return f"[{name}_exact]" if f"{name}_exact" in columns else "NULL"
+
+
+def with_second_columns(database, table, names):
+    columns = column_names(database, table)
+    selected = ", ".join(f"[{name}], {second_of(name, columns)}" for name in names)
+    return database.execute(f'SELECT {selected} FROM "{table}"')
+
+
 def assert_equals_export(copy, source, file):
     cli("export", file, "--target", source, "--at", copy.about("position"))
     with closing(sqlite3.connect(file)) as export, copy.connect() as database:
         tables = {name for (name,) in export.execute("SELECT name FROM sqlite_master")}
         assert tables - {"_export"} == copy.objects()
         for table in copy.objects():
-            exported = export.execute(f'SELECT * FROM "{table}"')
-            names = [one[0] for one in exported.description]
-            assert {"_id", *names} == {*copy.columns(table)}
-            mirrored = database.execute(f'SELECT {json.dumps(names)[1:-1]} FROM "{table}"')
+            in_export = column_names(export, table)
+            names = [name for name in in_export if not name.endswith("_exact")]
             if copy.schema:
+                assert {"_id", *names} == {*copy.columns(table)}
+                exact = [f"coalesce({second_of(name, in_export)}, [{name}])" for name in names]
+                mirrored = database.execute(f'SELECT {json.dumps(names)[1:-1]} FROM "{table}"')
                 mappings = [IN_POSTGRES[one.type_display] for one in mirrored.description]
+                mapped = [
+                    [one if one is None else to(one) for to, one in zip(mappings, row, strict=True)]
+                    for row in export.execute(f'SELECT {", ".join(exact)} FROM "{table}"')
+                ]
             else:
-                digits = {"number": lambda value: value.encode() if type(value) is str else value}
-                mappings = [digits.get(name, lambda value: value) for name in names]
-            mapped = [
-                [None if one is None else to(one) for to, one in zip(mappings, row, strict=True)]
-                for row in exported
-            ]
+                # A mirror keeps a second column after the last value that needed it has gone.
+                in_mirror = {*copy.columns(table)} - {"_id"}
+                assert {*in_export} <= in_mirror <= {*names, *(f"{name}_exact" for name in names)}
+                mapped = with_second_columns(export, table, names)
+                mirrored = with_second_columns(database, table, names)
             expected, observed = (
                 Counter(tuple(map(comparable, row)) for row in rows) for rows in (mapped, mirrored)
             )

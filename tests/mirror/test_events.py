@@ -45,7 +45,7 @@ def test_a_restart_copies_only_the_changes(copy, data, old):
     assert copy.sql(STREETS) == [("not copied again",), ("moved",)]
     assert f'{{"position": {index}}}' in printed
     about = copy.sql("SELECT format, machine, version, status, time <= heartbeat FROM _mirror")
-    assert about == [("mirror/1", "Shop", 1, "following", True)]
+    assert about == [("mirror/1" if copy.schema else "mirror/2", "Shop", 1, "following", True)]
 
 
 def test_the_heartbeat_advances_only_while_the_source_is_there(copy, data, old):
@@ -86,7 +86,7 @@ def test_a_removed_table_stays_empty_for_a_view(copy, data, old):
     copy.once(data)
     copy.sql("CREATE VIEW mine AS SELECT * FROM visits")
 
-    served(edited(OLD, ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")), data)
+    served(edited(OLD, ("visits: int = 0", ""), ("(Machine", "(Machine, dropped=['visits']")), data)
     copy.once(data)
 
     assert copy.sql("SELECT * FROM mine") == []
@@ -261,7 +261,7 @@ def test_a_table_that_the_user_has_replaced_is_theirs(copy, data, old):
     copy.follow(data)
     copy.sql("DROP TABLE visits", "CREATE TABLE visits AS SELECT 7 AS value")
 
-    served(edited(OLD, ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")), data)
+    served(edited(OLD, ("visits: int = 0", ""), ("(Machine", "(Machine, dropped=['visits']")), data)
     copy.catch_up()
 
     assert copy.sql("SELECT value FROM visits") == [(7,)]
@@ -319,9 +319,9 @@ def test_a_restored_directory_needs_no_node(lite, data, old):
 
 def test_a_later_format_is_refused(copy, data, old):
     copy.once(data)
-    copy.sql("UPDATE _mirror SET format = 'mirror/2'")
+    copy.sql("UPDATE _mirror SET format = 'mirror/3'")
 
-    assert "observed ['mirror/2']" in copy.once(data, "--replace", code=4)
+    assert "observed ['mirror/3']" in copy.once(data, "--replace", code=4)
 
 
 def test_a_deleted_file_is_written_again(lite, data, old):

@@ -81,7 +81,7 @@ class Echo(SimpleStateMachine):
 
 
 def test_a_custom_state_machine_is_refused(lite, data):
-    with connect(Echo, data) as echo:
+    with connect(Echo, data) as echo, echo.serve():
         echo.execute(b"1")
 
     assert "a custom state machine; give it a query" in lite.once(data, code=3)
@@ -114,14 +114,13 @@ def test_names_stay_data(copy, data):
 @pytest.mark.slow
 def test_postgresql_gets_every_value_and_each_change_is_logged_once(postgres, data, caplog):
     head = "from datetime import *\nfrom decimal import Decimal"
-    fields = "a: list[Decimal]; b: list[timedelta]; c: list[tuple[int, float]]"
-    fields += "; d: list[float]; e: list[str]"
+    fields = "a: list[datetime]; b: list[timedelta]; c: list[tuple[int, float]]; d: list[str]"
     values = """
-self.a = [Decimal("1E+200000"), Decimal("1E-20000"), Decimal("1.10")]
+west, east = timezone(-timedelta(hours=5)), timezone(timedelta(hours=5))
+self.a = [datetime.min.replace(tzinfo=east), datetime.max.replace(tzinfo=west)]
 self.b = [timedelta.max, timedelta.min, -timedelta(40_000, 1, 1)]
-self.c = [(10**140_000, 1.5)]
-self.d = [2**53 + 1, 10**400]
-self.e = ["a\\0", "\\0"]
+self.c = [(10**400, 1.5)]
+self.d = ["a\\0", "\\0"]
 """
     served(shop(fields, head), data, values)
 
@@ -130,12 +129,37 @@ self.e = ["a\\0", "\\0"]
     def column(table, cast=""):
         return [one for (one,) in postgres.sql(f"SELECT value{cast} FROM {table} ORDER BY key")]
 
-    assert column("a", "::text") == [None, None, "1.10"]
+    assert column("a", "::text") == ["0001-12-31 19:00:00+00 BC", "10000-01-01 04:59:59.999999+00"]
     assert column("b") == [timedelta.max, timedelta.min, -timedelta(40_000, 1, 1)]
-    assert column("c") == [["1" + "0" * 140_000, 1.5]]
-    assert column("d") == [2.0**53, float("inf")]
-    assert column("e") == ["a\ufffd", "\ufffd"]
-    assert [caplog.text.count(f" {table}.value: ") for table in "abcde"] == [1, 0, 1, 1, 1]
+    assert column("c") == [[10**400, 1.5]]
+    assert column("d") == ["a\ufffd", "\ufffd"]
+    assert [caplog.text.count(f" {table}.value: ") for table in "abcd"] == [0, 0, 0, 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("hint", "value", "cause"),
+    [
+        ("Decimal", "Decimal('1E+200000')", "overflows numeric"),
+        ("Decimal", "Decimal('1E-20000')", "overflows numeric"),
+        ("tuple[int]", "(10**140_000,)", "overflows numeric"),
+        ("float", "2**53 + 1", "declare the field as `int | float`"),
+    ],
+)
+def test_postgresql_refuses_a_number_that_it_would_change(postgres, data, hint, value, cause):
+    code = shop(f"a: Table[int, {hint}]", "from decimal import Decimal")
+    served(code, data, f"self.a[77] = {value}")
+
+    output = postgres.once(data, code=3)
+
+    assert cause in output
+    assert "the row with key 77" in output
+    if hint == "float":
+        served(shop("a: Table[int, int | float]"), data)
+    else:
+        served(code, data, "del self.a[77]")
+    postgres.once(data)
+    assert postgres.sql("SELECT value FROM a") == [(2**53 + 1,)] * (hint == "float")
 
 
 @pytest.mark.slow

@@ -25,7 +25,8 @@ def test_a_member_of_a_union_keeps_its_type_and_digits(copy, data):
     copy.once(data)
 
     for table, first in ("a", "1.0" if copy.schema else "1"), ("b", "1"), ("c", "1.0"):
-        found = copy.sql(f"SELECT CAST(value AS text) FROM {table} ORDER BY key")
+        value = "value" if copy.schema else "coalesce(value_exact, value)"
+        found = copy.sql(f"SELECT CAST({value} AS text) FROM {table} ORDER BY key")
         assert found == [(first,), ("1.0",), (str(2**60),), (str(2**70),)]
 
 
@@ -37,18 +38,6 @@ def test_a_bool_or_a_literal_beside_a_float_gets_no_point(copy, data):
 
     for table in "ab":
         assert copy.sql(f"SELECT CAST(value AS text) FROM {table}") == [("1",)]
-
-
-def test_a_decimal_in_sqlite_is_explained_once(copy, data, caplog):
-    fields = "a: list[Decimal | None]; b: list[int | Decimal]; c: list[Annotated[Decimal, Secret]]"
-    served(shop(fields, HEAD), data)
-
-    copy.once(data)
-    copy.once(data)
-
-    counts = [caplog.text.count(f" {one}.value: a Decimal is text") for one in "abc"]
-    assert counts == ([0, 0, 0] if copy.schema else [1, 1, 0])
-    assert copy.about("warning") is None
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from dengine_sm.application._hosted.mirror.copy import Copy
 
 pytestmark = pytest.mark.usefixtures("prompt")
 
-NO_VISITS = ("visits: int = 0", ""), ("strict", "dropped=['visits'], strict")
+NO_VISITS = ("visits: int = 0", ""), ("(Machine", "(Machine, dropped=['visits']")
 VIEW = "CREATE VIEW streets AS SELECT street FROM customers"
 
 
@@ -193,12 +193,12 @@ def test_a_reader_delays_only_the_new_column(postgres, data, old):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not sqlite._CAN_DROP_COLUMNS, reason="0.10.0 needs a newer SQLite")
-def test_a_copy_of_0_10_is_resumed_in_turns_with_0_14(copy, data, tmp_path_factory):
+def test_a_copy_of_0_10_is_resumed_in_turns_with_0_14(postgres, data, tmp_path_factory):
     def mirror_of(commit):
         words = *copy.words, "--target", data, "--once"
         unpacked(scratch, commit).run("-m", "dengine_sm.cli", *words).check_returncode()
 
+    copy = postgres
     scratch = tmp_path_factory.mktemp("release")
     code = shop("notes: Table[int, str]; amounts: list[int | float]")
     served(code, data, "self.notes.add('a'); self.notes.add('b'); self.amounts = [2**60]")

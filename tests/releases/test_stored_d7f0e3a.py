@@ -1,5 +1,8 @@
 """What release 0.10.0 stored opens whole."""
 
+import re
+from pathlib import Path
+
 import pytest
 from releases.data.read_1602308 import unpack
 from releases.programs.urls import url_of
@@ -26,6 +29,28 @@ SHARED = [
     "mirror-nats",
     "mirror-postgres",
 ]
+IN_MIRROR_2 = {
+    "mirror/1": "mirror/2",
+    "stays until all rows are copied again": "memo of ada",
+    "amount text": "amount real, amount_exact text",
+    r"'(\d+\.5)0'": r"\1 '\g<1>0'",
+    "placed text": "placed text, placed_exact text",
+    r"'([\d-]+)T12:00:00\+02:00'": r"'\1T10:00:00+00:00' \g<0>",
+    r'value integer(",\s*"\'total 2\' -1)(",\s*"\'total 4\' -1)': (
+        r"value integer, value_exact text\1 null\2 null"
+    ),
+    r"'b'(\d{20,})''": r"\1 '\1'",
+}
+"""What changes when a mirror in SQLite copies all rows again, in the present format."""
+
+
+def unpack_case(case):
+    unpack(ARCHIVE, case)
+    if case.startswith("mirror") and "postgres" not in case:
+        expected = Path("expected.json").read_text()
+        for pattern, replacement in IN_MIRROR_2.items():
+            expected = re.sub(pattern, replacement, expected)
+        Path("expected.json").write_text(expected)
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +66,7 @@ def _in_a_new_directory(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("case", usually(CASES + VARIANTS, *CASES))
 def test_data_of_d7f0e3a_opens_whole(reader, case):
-    unpack(ARCHIVE, case)
+    unpack_case(case)
 
     reader.assert_whole(case)
 
@@ -50,7 +75,7 @@ def test_data_of_d7f0e3a_opens_whole(reader, case):
 def test_a_log_of_d7f0e3a_opens_whole(reader, case):
     if (log := case.split("-")[-1]) == "postgres":
         skip_without_postgres()
-    unpack(ARCHIVE, case)
+    unpack_case(case)
 
     with url_of(log) as url:
         reader.assert_whole(case, url)

@@ -11,7 +11,7 @@ service.py       opens both sides, and retries after failures
 follower.py      decides when to resume, to copy again, and to erase
 replica.py       reads the source into a private replica of its rows
 backlog.py       collects the changes of the replica until they are committed
-copy.py          commits the tables with their position, in the format `mirror/1`
+copy.py          commits the tables with their position, and checks their format
 writer.py        creates, alters, fills and drops the tables
 json_names.py    finds the user's views that read a removed field from a JSON column
 warning.py       the lines of the column `_mirror.warning`

@@ -1,4 +1,4 @@
-"""Commits the SQL tables of a mirror together with their log position, in the format `mirror/1`.
+"""Commits the SQL tables of a mirror together with their log position.
 
 The *destination* is an SQLite file or a PostgreSQL schema, and the *copy* is the mirror's tables in
 it. To *claim* a destination is to become its only mirror.
@@ -8,6 +8,9 @@ row, with two further columns: `effect` has the id of the last effect in hexadec
 has `Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`, where KIND
 is its purpose and HASH is `tag_of` its table. A mirror of 0.14.0 refuses other keys in
 `details`. A copy that 0.10.0 has created lacks the column `warning`.
+
+The format is `mirror/1` in PostgreSQL, and `mirror/2` in SQLite. A copy in SQLite of `mirror/1` has
+values that sort wrongly, such as decimals as text. It gets the new format with its next full copy.
 """
 
 import json
@@ -32,7 +35,6 @@ from dengine_sm.application._hosted.mirror.warning import Warnings
 from dengine_sm.errors import ConfigError, StorageFormatError
 
 ABOUT = "_mirror"
-FORMAT = "mirror/1"
 
 _ABOUT_COLUMNS = """format text PRIMARY KEY, machine text, version bigint, position bigint,
     time {time}, heartbeat {time}, status text, effect text, details text, warning text"""
@@ -72,6 +74,8 @@ class Copy:
 
     def __init__(self, database: Database) -> None:
         self.database = database
+        self.format = database.formats[-1]
+        """The format that this mirror writes."""
         self.warnings = Warnings()
         self._about = database.qualified(ABOUT)
 
@@ -89,12 +93,12 @@ class Copy:
             columns = _ABOUT_COLUMNS.format(time=database.types.get("datetime", ["text"])[0])
             with database.transaction():
                 database.run(f"CREATE TABLE {self._about} ({columns})")
-                database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", FORMAT, time_text(0))
+                database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", self.format, time_text(0))
 
     def _exists(self) -> bool:
         """Tell whether the destination has a copy.
 
-        Raise if it has tables but is not a mirror, or if the copy has another format.
+        Raise if it has tables but is not a mirror, or if the copy has an unknown format.
         """
         name = self.database.name
         tables = self.database.tables()
@@ -106,9 +110,9 @@ class Copy:
                 format_name
                 for (format_name,) in self.database.run(f"SELECT format FROM {self._about}")
             ]
-            if formats != [FORMAT]:
+            if len(formats) != 1 or formats[0] not in self.database.formats:
                 raise StorageFormatError(
-                    f"{name}: expected the format {FORMAT}, observed {formats}"
+                    f"{name}: expected the format {self.format}, observed {formats}"
                 )
         return bool(tables)
 
@@ -135,7 +139,13 @@ class Copy:
         self.details = Details(**json.loads(self._saved_details))
         self.warnings.load(self._saved_warning)
         self.forget_dropped()
+        if self.has_earlier_format():
+            self.details.must_copy = f"the copy gets the format {self.format}"
         return self.details
+
+    def has_earlier_format(self) -> bool:
+        """Tell whether the rows are still in a format that this mirror does not write."""
+        return self.database.run(f"SELECT format FROM {self._about}") != [(self.format,)]
 
     def add_warning_column(self) -> None:
         """Add the column `_mirror.warning`, which a copy of 0.10.0 lacks.

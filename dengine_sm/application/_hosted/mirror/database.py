@@ -42,11 +42,10 @@ class Database(Protocol):
     """What messages call the destination; it has no password."""
     types: Types
     most_columns: int
-    widens_ints: bool
-    """Whether an int in an `int | float` column is written as an equal float.
-
-    The stored copies in PostgreSQL have such floats.
-    """
+    is_sqlite: bool
+    """Whether the tables get the values and the second columns of `sqlite_values.py`."""
+    formats: Sequence[str]
+    """The formats that a copy in this database can have; the mirror writes the last one."""
     altering_blocks_readers: bool
     is_pooled: bool
     """Whether the connection goes through a pooler, so that the lock of `claim` is held only during

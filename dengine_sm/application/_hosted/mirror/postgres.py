@@ -81,7 +81,8 @@ class Postgres:
     # A row has to fit a page of 8 KiB, in which each value can take up to 24 bytes.
     most_columns = 300
     altering_blocks_readers = True
-    widens_ints = True
+    is_sqlite = False
+    formats: Sequence[str] = ("mirror/1",)
 
     def __init__(self, url: str, schema: str | None) -> None:
         parsed = postgres_url.parse(url)

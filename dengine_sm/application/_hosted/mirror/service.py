@@ -137,3 +137,5 @@ def _match(copy: Copy, identity: str, machine: str, replace: bool) -> None:
     elif (copy.machine, details.source) != (machine, identity):
         text = f"is a mirror of {copy.machine} in {details.source}, not of {machine} in {identity}"
         raise ConfigError(f"{copy.database.name}: {text}; {REPLACE}")
+    elif copy.has_earlier_format():
+        copy.announce("copying")

@@ -53,7 +53,8 @@ class Sqlite:
     types = SQLITE
     most_columns = MOST_COLUMNS - 1
     altering_blocks_readers = False
-    widens_ints = False
+    is_sqlite = True
+    formats: Sequence[str] = "mirror/1", "mirror/2"
     is_pooled = False
 
     qualified = staticmethod(quoted)

@@ -2,7 +2,7 @@
 
 import hmac
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import starmap, tee
 from typing import Any
@@ -10,7 +10,8 @@ from typing import Any
 from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._containers.containers import StoredItem
 from dengine_sm.application._containers.layout import field_key
-from dengine_sm.application._hosted.mirror.database import Database, logger
+from dengine_sm.application._hosted.mirror.column_types import EXACT_TEXT, InexactError
+from dengine_sm.application._hosted.mirror.database import Database, RefusedError, logger
 from dengine_sm.application._hosted.mirror.json_names import removed_names
 from dengine_sm.application._inspect import tabular
 from dengine_sm.application._model.schema_reader import StoredField, may_be_masked
@@ -18,6 +19,13 @@ from dengine_sm.storage._rows import Rows
 
 Row = list[Any]
 """The values of a table's columns, with secrets masked."""
+
+
+class NewColumnError(Exception):
+    """A value needs a second column that its table lacks. `field.columns` has that column now."""
+
+    def __init__(self, field: "MirroredField") -> None:
+        self.field = field
 
 
 class MirroredField:
@@ -33,20 +41,29 @@ class MirroredField:
         table: the name of the table.
         database: the destination.
         order: the fields of the record, in the order in which they got their columns.
+        present: the type of each column that the table has already, by the column's name.
     """
 
     def __init__(
-        self, field: StoredField, rows: Rows, table: str, database: Database, order: Sequence[str]
+        self,
+        field: StoredField,
+        rows: Rows,
+        table: str,
+        database: Database,
+        *,
+        order: Sequence[str],
+        present: Mapping[str, str],
     ) -> None:
         self.field = field
         self._rows = rows
         self.table = table
         self._mapping = tabular.Columns(
-            field, most=database.most_columns, order=order, widens_ints=database.widens_ints
+            field, most=database.most_columns, order=order, for_sqlite=database.is_sqlite
         )
         self.order = self._mapping.fields
 
         warn = partial(warn_once, logger.name, "%s: %s", source=database.name)
+        self._warn = warn
         if table != field.name:
             warn(field.name, f"the table is named {table!r}")
         if self._mapping.is_too_wide:
@@ -69,6 +86,15 @@ class MirroredField:
             if adapt:
                 self._adapters.append((position, adapt, partial(warn, f"{table}.{name}")))
 
+        # A second column that one value has needed stays, because the user's SQL may name it.
+        self._names = names[1:]
+        self._second_names = tabular.second_names(names)[1:]
+        with_text = self._mapping.with_text
+        for position, name in enumerate(self._second_names):
+            if present.get(name) == EXACT_TEXT and position not in with_text:
+                with_text.append(position)
+        self._note_second_columns()
+
         parts: Sequence[str | None] = self.order or [None]
         value_columns = zip(names[-len(parts) :], shapes[-len(parts) :], parts, strict=True)
         self.removed_names = {
@@ -77,6 +103,9 @@ class MirroredField:
             if "json" in self.kinds[name]
         }
         """For each JSON column, the names of the nested fields that were removed from it."""
+        for position in with_text:
+            if removed := self.removed_names.get(self._names[position]):
+                self.removed_names[self._second_names[position]] = removed
 
         sort_key = field.kind == "Table" and field.key_shape
         self.salt = os.urandom(32) if sort_key and may_be_masked(sort_key) else b""
@@ -86,6 +115,13 @@ class MirroredField:
         is never stored, because guesses of a key could then be tested.
         """
         self._prefix, self._start = self._origin()
+
+    def _note_second_columns(self) -> None:
+        for position in self._mapping.with_text:
+            name = self._second_names[position]
+            self.columns[name] = EXACT_TEXT
+            if note := tabular.note_on_second_name(self._names[position], name):
+                self._warn(self.table, note)
 
     def _origin(self) -> tuple[bytes, int]:
         """Return the key prefix of the items' rows, and the stored position of a list's first item.
@@ -121,13 +157,26 @@ class MirroredField:
         return self.rows(self.field.item_rows())
 
     def rows(self, stored: Iterable[tuple[bytes, bytes]]) -> Iterator[Row]:
-        """Yield the table's row for each stored row, which is given with its key."""
+        """Yield the table's row for each stored row, which is given with its key.
+
+        Raises:
+            NewColumnError: the table has to get another column first.
+            RefusedError: the type of a column cannot hold a value.
+        """
         for_ids, for_items = tee(starmap(self._item, stored))
         rows = self._mapping.rows(map(self.field.decoded, for_items))
         for id, row in zip(map(self._id, for_ids), rows, strict=True):
-            for position, adapt, warn in self._adapters:
-                if row[position] is not None:
-                    row[position] = adapt(row[position], warn)
+            if len(row) >= len(self.columns):  # `columns` also has `_id`.
+                self._note_second_columns()
+                raise NewColumnError(self)
+
+            try:
+                for position, adapt, warn in self._adapters:
+                    if row[position] is not None:
+                        row[position] = adapt(row[position], warn)
+            except InexactError as exc:
+                place = f"{self.table}.{self._names[position]}, in {self.describe([id, *row])}"
+                raise RefusedError(f"{place}: {exc}") from None
             yield [id, *row]
 
     def describe(self, row: Row) -> str:
@@ -137,7 +186,11 @@ class MirroredField:
         """
         key_shape = self.field.key_shape
         count = 1 if key_shape and not may_be_masked(key_shape) else 4
-        values = [*zip(self.columns, row, strict=True)][1 : 1 + count]
+        cells = dict(zip(self.columns, row, strict=True))
+        values = [
+            (name, cells.get(second) or cells[name])
+            for name, second in zip(self._names[:count], self._second_names, strict=False)
+        ]
         return "the row with " + ", ".join(f"{name} {value!r:.80}" for name, value in values)
 
     def _item(self, key: bytes, row: bytes) -> StoredItem:

@@ -11,7 +11,7 @@ from dengine_sm._base.sql_names import quoted
 from dengine_sm.application._hosted.mirror import json_names
 from dengine_sm.application._hosted.mirror.copy import Copy, tag_of
 from dengine_sm.application._hosted.mirror.database import BusyError, RefusedError, logger
-from dengine_sm.application._hosted.mirror.tables import MirroredField, Row
+from dengine_sm.application._hosted.mirror.tables import MirroredField, NewColumnError, Row
 from dengine_sm.application._hosted.mirror.warning import Topic
 from dengine_sm.errors import ConfigError
 
@@ -43,7 +43,9 @@ class Writer:
     # Rows
 
     def write(self, commit: Callable[[], None]) -> None:
-        """Call `commit`, which writes rows; retry with a hash index if a key is too long.
+        """Call `commit`, which writes rows, and call it again after a change that a row needs.
+
+        A value may need a second column, and a long key a hash index.
 
         Raises:
             RefusedError: the database refuses a row. The message names the row, and the user's
@@ -51,6 +53,11 @@ class Writer:
         """
         try:
             commit()
+        except NewColumnError as needed:
+            if not self._copy.details.must_copy:  # A full copy adds the column itself.
+                with self._copy.undoing_on_error(), self._copy.commit():
+                    self._add_columns(needed.field)
+            self.write(commit)
         except _RefusedRowError as refused:
             if not self._is_of_key_index(refused):
                 table = refused.field.table
