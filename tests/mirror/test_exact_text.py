@@ -259,3 +259,17 @@ def test_a_copy_of_0_14_is_copied_again_and_0_14_then_refuses_it(data, tmp_path)
         served(code, data, "self.prices.clear()")
         assert "expected the format mirror/1, observed ['mirror/2']" in mirror_of_0_14().stderr
         assert copy.sql("SELECT count(*) FROM prices") == [(2,)]
+
+
+def test_a_view_on_a_removed_name_within_the_exact_json_warns(lite, data):
+    def deploy(fields):
+        records = f"{HEAD}\n@dataclass\nclass Bill: net: Decimal; {fields}"
+        served(shop("bills: list[Bill | None]", records), data)
+        lite.once(data)
+
+    deploy("tax: Decimal")
+    lite.sql("CREATE VIEW taxes AS SELECT json_extract(value_exact, '$.tax') FROM bills")
+
+    deploy("__dropped__ = ('tax',)")
+
+    assert "bills.value_exact.tax is no longer a field" in lite.about("warning")
