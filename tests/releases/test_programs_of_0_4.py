@@ -2,12 +2,13 @@
 
 import pytest
 from support.applications import node_of, program
-from support.newer_fields import CREDITS, STRICT, releases, send
+from support.newer_fields import CREDITS, releases, send
 from support.ported_classes import ported
 from support.site import run
 from support.twenty_methods import Plain
 
 from dengine_sm import (
+    CommandFailed,
     DEngineError,
     NodeBuilder,
     NodeConfig,
@@ -132,10 +133,6 @@ async def test_a_record_that_may_have_changed_stays_refused(tmp_path, kind, froz
         await add(tmp_path, kind, frozen=frozen, more=more, value=value)
 
 
-def warnings_about(field, caplog):
-    return [text for text in caplog.messages if field in text and "Site.take" in text]
-
-
 EDITED = "replace(%s, name='NEW', age=31, visited=[])"
 
 
@@ -148,7 +145,6 @@ def with_field(line):
     ("code", "edits"),
     [
         (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", []),
-        (f"self.users[3] = {EDITED % 'self.users.pop(1)'}", [STRICT]),
         (f"self.users[2] = {EDITED % 'self.users.pop(1)'}", []),
         (f"self.owner = {EDITED % 'self.queue.pop()'}", [with_field("owner: User | None")]),
         (
@@ -159,23 +155,20 @@ def with_field(line):
         ("del self.users[1]; self.users[3] = user", []),
     ],
 )
-async def test_a_copy_that_differs_in_every_field_gets_one_warning(tmp_path, caplog, code, edits):
+async def test_a_copy_that_differs_in_every_field_is_refused(tmp_path, code, edits):
     old, _ = await releases(tmp_path, *edits)
 
     async with node_of(old, tmp_path) as node:
-        await send(node, old, code)
-
-    (text,) = warnings_about("User.credit", caplog)
-    assert "Site.take removes a record with a value in User.credit, and stores another" in text
+        with pytest.raises(CommandFailed, match=r"User\.credit, and would lose its value"):
+            await send(node, old, code)
 
 
-async def test_an_older_caller_that_replaces_a_record_gets_the_warning(tmp_path, caplog):
+async def test_an_older_caller_that_replaces_a_record_is_refused(tmp_path):
     old, new = await releases(tmp_path)
 
     async with node_of(new, tmp_path) as node:
-        await send(node, old, "del self.users[1]; self.users[3] = user")
-
-    assert len(warnings_about("User.credit", caplog)) == 1
+        with pytest.raises(CommandFailed, match=r"User\.credit, and would lose its value"):
+            await send(node, old, "del self.users[1]; self.users[3] = user")
 
 
 @pytest.mark.slow
@@ -183,16 +176,15 @@ async def test_an_older_caller_that_replaces_a_record_gets_the_warning(tmp_path,
     ("code", "credits"),
     [
         ("del self.users[1]", {2: 200}),
-        ("self.users[3] = self.users.pop(1); self.users[1] = User('eve')", {1: 0, 2: 200, 3: 100}),
+        ("self.users[3] = self.users.pop(1); self.users[4] = User('eve')", {2: 200, 3: 100, 4: 0}),
         ("later(self, 'pass', self.users.pop(1))", {2: 200}),
-        ("del self.users[1]; self.users[2] = replace(self.users[2], age=31)", {2: 200}),
+        ("del self.users[1]; self.users[2].age = 31", {2: 200}),
     ],
 )
-async def test_a_removal_or_a_move_alone_gets_no_warning(tmp_path, caplog, code, credits):
+async def test_a_removal_or_a_move_alone_runs(tmp_path, code, credits):
     old, new = await releases(tmp_path)
 
     async with node_of(old, tmp_path) as node:
         await send(node, old, code)
 
-    assert warnings_about("User.credit", caplog) == []
     assert repr(credits) == await run(new, tmp_path, show=CREDITS)

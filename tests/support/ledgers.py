@@ -11,6 +11,8 @@ from support.applications import builder, program
 
 NEWER = ["credit", "rank"]
 """Release n has the first n of these fields."""
+BUILDING = "copy", "rebuild", "overwrite", "swap", "resend"
+"""The calls that store a built record while they remove or read another."""
 KINDS = [
     ("@dataclasses.dataclass\nclass User:", "dataclasses.replace(user)"),
     ("class User(pydantic.BaseModel):", "user.model_copy(deep=True)"),
@@ -30,6 +32,9 @@ def audit(user: User) -> None: ...
 def copy(user):
     return {copy}
 
+def rebuilt(user):
+    return User(name=user.name.swapcase(), **{{name: getattr(user, name) for name in {names}}})
+
 class Ledger(Machine):
     users: Table[int, User] = table(indexes=["name"])
     runs: int = 0
@@ -45,6 +50,15 @@ class Ledger(Machine):
             users[to] = users.pop(key)
         elif how == "copy":
             users[to] = copy(users.pop(key))
+        elif how == "rebuild":
+            users[to] = rebuilt(users.pop(key))
+        elif how == "overwrite":
+            users[to] = rebuilt(users[key])
+        elif how == "swap":
+            users[key], users[to] = copy(users[to]), copy(users[key])
+        elif how == "resend":
+            del users[key]
+            users[to] = user
         elif how == "timer":
             self.call_later(timedelta(seconds=1), Ledger.write, "save", to, to, users[key])
         elif how == "task":
@@ -128,32 +142,52 @@ class CallHistory:
     async def _call(self, node, release):
         rng, self.count = self.rng, self.count + 1
         caller, key, to = rng.choice([release, rng.randint(0, release)]), *rng.sample(range(4), 2)
-        hows = ["save", "save", "save later"] + ["move", "copy", "timer", "task"] * (
-            key in self.users
-        )
-        how, to = rng.choice(hows), rng.choice([key, to])
-        values = {"name": f"n{self.count}"} | dict.fromkeys(NEWER[:caller], self.count)
-        row = self.users.get(key, {})
-        known = {name: row.get(name) for name in ["name", *NEWER[:release]]}
-        carried = {name: row.get(name) for name in ["name", *NEWER[: self.deployed]]}
+        to = rng.choice([key, to, to])
+        hows = ["save", "save", "save later"]
+        if key in self.users:
+            hows += ["move", "copy", "rebuild", "resend", "timer", "task"]
+        if key in self.users and to in self.users:
+            hows += ["overwrite", "swap"]
+        how = rng.choice(hows)
+
+        # Equal values are frequent, because a count of values could hide a loss among them.
+        values = {"name": f"n{self.count}"}
+        values |= {name: rng.choice([0, 1, self.count]) for name in NEWER[:caller]}
         print(f"release {release}, caller {caller}:", how, key, to, values, self.users)
         try:
             await self._send(node, caller, how, key, to, values)
         except CommandFailed as exc:
             assert "would lose its value" in str(exc)
-            assert how == "copy"
+            assert self._is_in_doubt(how, key, to, NEWER[caller:])
             self.refused += 1
-            return
-        if how == "copy":
-            place = self.users.get(to, {}) if to != key else {}
-            for name in NEWER[release:]:
-                assert row[name] in (0, place.get(name)), "the call should have failed"
+        else:
+            self._apply(how, key, to, values)
+
+    def _is_in_doubt(self, how, key, to, unknown):
+        """Tell whether a call builds a record, and touches a value that some code does not know."""
+        rows = [self.users[one] for one in (key, to) if one in self.users]
+        has_newer_value = any(row[name] for row in rows for name in unknown)
+        is_one_row = how in ("overwrite", "swap") and key == to
+        return how in BUILDING and has_newer_value and not is_one_row
+
+    def _apply(self, how, key, to, values):
+        """Change the model as code with all fields would. A copy has all values of its original."""
+        users = self.users
         if how == "save":
             self._save(key, values)
-        elif how == "move":
-            self.users[to] = self.users.pop(key)
-        elif how == "copy":
-            del self.users[key]
-            self._save(to, known)
-        elif how != "task":
-            self.timers.append((key, values) if how == "save later" else (to, carried))
+        elif how in ("move", "copy"):
+            users[to] = users.pop(key)
+        elif how in ("rebuild", "overwrite"):
+            row = users.pop(key) if how == "rebuild" else users[key]
+            users[to] = row | {"name": row["name"].swapcase()}
+        elif how == "swap":
+            users[key], users[to] = users[to], users[key]
+        elif how == "resend":
+            removed = users.pop(key)
+            assert not any(removed[name] for name in NEWER if name not in values)
+            self._save(to, values)
+        elif how == "save later":
+            self.timers.append((key, values))
+        elif how == "timer":
+            carried = ["name", *NEWER[: self.deployed]]
+            self.timers.append((to, {name: users[key][name] for name in carried}))

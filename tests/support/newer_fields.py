@@ -26,8 +26,6 @@ def later(machine, code, user):
     machine.call_later(timedelta(minutes=1), Site.take, code, user)
 """
 
-STRICT = "class Site(Machine)", "class Site(Machine, strict=True)"
-
 CREDIT = "credit: int = 0"
 
 FILL = """

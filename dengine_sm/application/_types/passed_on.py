@@ -82,15 +82,17 @@ def sent_by_task(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
     """
     origins = TASK_ORIGINS.get()
     assert origins is not None
-    origins.copies.lines.clear()
+    check = origins.check
+    check.inserted.clear()
     token = ORIGINS.set(origins)
     try:
         values = _encoded(types, args)
     finally:
         ORIGINS.reset(token)
 
-    for cls, key, _ in sorted(origins.copies.received):
-        if cls in origins.copies.lines:
+    sent_classes = {shape.name for shape in check.inserted}
+    for cls, key, _ in sorted(check.received):
+        if cls in sent_classes:
             raise lost(cls, key, f"gets a {cls} from a task, whose call cannot carry that field")
 
     return values

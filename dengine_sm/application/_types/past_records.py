@@ -8,15 +8,12 @@ command, the call includes the fields.
 A byte string that describes the fields is appended to the encoded call, after the call's decimal
 context and trace context. It encodes a pair of lists:
 
-    [[shape of each argument], [[content of a possible copy, newer fields of its original], ...]]
+    [[shape of each argument], [[[class name, "", content], newer fields of an original], ...]]
 
-The *content* of a record is the result of `copies.content_of`.
-
-A *copy* is another record that shares a string or a large number, as the same object, with a
-returned record, its *original*. A copy does not get the newer fields. If the command stores a copy
-without them, the node warns, or a strict machine refuses. A record that only equals the original,
-and shares no such object, may have been made from scratch. So it causes only a warning, also in a
-strict machine.
+The second list is for the arguments that the process has *built*, as `copies.py` calls it. Any of
+them may be a copy of a record of its class that the process has read from an earlier state, its
+*original*. The node refuses to store a built record whose newer values differ from an original's.
+The *content* is the argument's `copies.content_of`, which only a node of 0.14.0 needs.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from dengine_sm._base.codec import decode_any, encode, split_first
-from dengine_sm.application._types.copies import Trace, exact_traces, newer_values, only_equal
+from dengine_sm.application._types.copies import RecordData, content_of, newer_values
 from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import ORIGINS, Carrier, Origins, arguments_in
 from dengine_sm.application._types.scalars import Codec
@@ -38,8 +35,10 @@ from dengine_sm.application._types.values import Merge, Type, call_codec
 T = TypeVar("T")
 
 _KEPT = 100_000
-"""How many entries `PastRecords` collects before it forgets the records that are no longer in use.
-An unused record is not forgotten at once, because the program may still store a copy of it.
+"""How many records `PastRecords` collects before it forgets those that are no longer in use."""
+_KEPT_ORIGINALS = 2
+"""How many originals with different newer values are kept of a class. No record equals two of
+them in its newer values, so further ones would change no outcome.
 """
 
 
@@ -54,16 +53,15 @@ class PastRecords(Origins):
     """The records that queries of earlier states have returned, by their ids. Some record classes
     do not support weak references, so these are strong ones, and `_sweep` releases unused records.
     """
-    _originals: ClassVar[dict[Trace, tuple[RecordShape, Any]]] = {}
-    """The shape and data of records that queries have read from earlier states, for recognising
-    copies of them. Only records with values in fields that their class lacks are kept. Each is
-    stored under several keys: the `id` of each of its strings and large numbers, and its content.
+    _originals: ClassVar[dict[tuple[type, str], list[RecordData]]] = {}
+    """The newer values of records that queries have read from earlier states, by field name. Each
+    key has the records' type and its name, since the type of every `TypedDict` is `dict`.
     """
     _sweep_at: ClassVar[int] = _KEPT
 
     def __init__(self) -> None:
         super().__init__({})
-        self._resembled: list[tuple[Trace, dict[str, Any]]] = []
+        self._possible_copies: list[tuple[list[str], RecordData]] = []
 
     @classmethod
     def exist(cls) -> bool:
@@ -74,34 +72,37 @@ class PastRecords(Origins):
         return bool(cls.returned or cls._originals)
 
     @classmethod
-    def read_by(cls, query: Callable[..., T], *args: Any) -> T:
-        """Run a query of an earlier state, and remember the records that it reads."""
-        if len(cls.returned) + len(cls._originals) > cls._sweep_at:
+    def read_by(cls, result_type: Type, query: Callable[..., T], *args: Any) -> T:
+        """Run a query of an earlier state, and remember the originals of what it may return."""
+        if len(cls.returned) > cls._sweep_at:
             cls._sweep()
         with _noted_by(Origins({})) as origins:
             result = query(*args)
-        for shape, data in origins.noted().values():
-            cls._note_original(shape, data)
+
+        result_classes = {part.name for part in result_type.reachable()}
+        for record, position, shape in origins._records.values():
+            if shape.name in result_classes:
+                cls._note_original(type(record), shape, origins._data[position])
         return result
 
     @classmethod
-    def _note_original(cls, shape: RecordShape, data: Any) -> None:
-        if newer_values(shape, data):
-            cls._originals.update(dict.fromkeys(exact_traces(shape, data), (shape, data)))
+    def _note_original(cls, record_type: type, shape: RecordShape, data: RecordData) -> None:
+        newer = {key: data[key] for _, key, _ in newer_values(shape, data)}
+        if newer:
+            originals = cls._originals.setdefault((record_type, shape.name), [])
+            if len(originals) < _KEPT_ORIGINALS and newer not in originals:
+                originals.append(newer)
 
     @classmethod
     def _sweep(cls) -> None:
-        cls._originals.clear()
         # A record holds its nested records, and was added after them. Going backwards releases the
         # outer record first, so that the nested ones count as unused too.
         for key in reversed([*cls.returned]):
             carrier = cls.returned.get(key)
             # The tuple `carrier` and the argument of `getrefcount` account for two references.
-            if carrier and sys.getrefcount(carrier[0]) > 2:
-                cls._note_original(carrier[2], carrier[1])
-            else:
+            if carrier and sys.getrefcount(carrier[0]) <= 2:
                 cls.returned.pop(key, None)
-        cls._sweep_at = 2 * (len(cls.returned) + len(cls._originals)) + _KEPT
+        cls._sweep_at = 2 * len(cls.returned) + _KEPT
 
     @classmethod
     def copy_of(cls, type_: Type, result: Any) -> Any:
@@ -120,18 +121,16 @@ class PastRecords(Origins):
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
         """Encode a record, and add its newer fields if it was read from an earlier state.
 
-        A copy of such a record gets no newer fields, nor does a record that only equals it. Both
-        are listed in `_resembled` instead, so that the node can give a warning.
+        Any other record is listed in `_possible_copies`, once for each original of its class.
         """
         data = codec.encode(record)
         if carrier := self.returned.get(id(record)):
             return self._carrying(shape.name, data, carrier[1], carrier[2])
 
-        *ids, content = exact_traces(shape, data)
-        original_of_copy = next(filter(None, map(self._originals.get, ids)), None)
-        if original := original_of_copy or self._originals.get(content):
-            newer = {key: value for key, value in original[1].items() if key in original[0].unknown}
-            self._resembled.append((content if original_of_copy else only_equal(content), newer))
+        for original in self._originals.get((type(record), shape.name), ()):
+            if original.keys().isdisjoint(shape.fields):
+                description = [shape.name, "", content_of(shape, data)]
+                self._possible_copies.append((description, original))
         return data
 
     def sent(self, types: Sequence[Type], args: Sequence[Any]) -> tuple[list[Any], bytes] | None:
@@ -143,8 +142,8 @@ class PastRecords(Origins):
         """
         with _noted_by(self):
             values, shapes = passed_on(types, args, [])
-        has_any = shapes or self._resembled
-        return (values, encode(encode([shapes or [], self._resembled]))) if has_any else None
+        has_any = shapes or self._possible_copies
+        return (values, encode(encode([shapes or [], self._possible_copies]))) if has_any else None
 
 
 class PutBack(NamedTuple):
@@ -183,9 +182,8 @@ class PutBack(NamedTuple):
         shapes, copies = decode_any(self.described)
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
         decode = partial(decode, codec_of=lambda type_: codecs.get(type_) or call_codec(type_))
-        return arguments_in(
-            decode, self.values, [(tuple(content), dict(newer)) for content, newer in copies]
-        )
+        originals = [(cls, dict(newer)) for (cls, *_), newer in copies]
+        return arguments_in(decode, self.values, originals)
 
 
 @contextmanager

@@ -5,24 +5,38 @@ of a record is the stored data that it was decoded from. With it, a record keeps
 wherever the command puts it. The record's encoded form names the origin by a number, which
 `unknown_fields.py` replaces with the unknown fields before anything is stored.
 
-A Python caller sends every field that it knows, so an argument with a missing field comes from
-older code. If the command stores that argument over another record, the missing fields are taken
-from the stored record, and the command runs again. In the second run, the command's code sees the
-stored values in its argument, instead of defaults.
+A record without an origin is *built*. `copies.py` has the rule for storing such a record.
+
+An *older caller* is a caller whose code lacks a field that the node's code has. A Python caller
+sends every field that it knows, so an argument with a missing field comes from one. Timers and
+tasks with such arguments count too, as does a thread that runs in such a task's context.
+
+If the command stores that argument over another record, the missing fields are taken from the
+stored record, and the command runs again, so that it sees the stored values in its argument. While
+an argument lacks a field, the command may not change that field in any stored record, because the
+new value could stem from the argument's default.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._code_warnings import WarningKind
-from dengine_sm.application._types.copies import Copies, Trace, exact_traces, lost, newer_values
+from dengine_sm.application._types.copies import (
+    UPGRADE_CALLER,
+    LossCheck,
+    Original,
+    Record,
+    lost,
+    newer_values,
+)
 from dengine_sm.application._types.generated import UNSET
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import RecordShape, StoredShape
+
+T = TypeVar("T")
 
 ORIGIN = "@"
 """A temporary key in a record's encoded data. Its value is the number under which `Origins` keeps
@@ -46,11 +60,6 @@ Carrier: TypeAlias = tuple[Any, dict[str, Any], RecordShape]
 """A decoded record whose data has fields that its class lacks, with that data and its shape. Such
 records come from the arguments of timers and tasks, and from queries of earlier states.
 """
-Resembled: TypeAlias = list[tuple[Trace, dict[str, Any]]]
-"""Describes a call's arguments that look like copies of records which the caller has read from an
-earlier state. Each item has the argument's content, from `content_of`, and the original's data in
-the fields that the caller's class lacks.
-"""
 _CARRIERS: ContextVar[list[Carrier] | None] = ContextVar("carriers", default=None)
 
 
@@ -63,22 +72,19 @@ class OlderArguments(list[Any]):
     source: tuple[Callable[[list[Any]], Sequence[Any]], list[Any]]
     incomplete: Incomplete
     carriers: list[Carrier]
-    resembled: Resembled | None
-    """The arguments that look like copies of records which the caller has read from an earlier
-    state. It is None if the call has neither such records nor possible copies; see
-    `past_records.py`.
-    """
+    past_originals: Sequence[Original]
+    """The value for `LossCheck.past_originals`; see `past_records.py`."""
 
 
 def arguments_in(
     decode: Callable[[list[Any]], Sequence[Any]],
     values: list[Any],
-    resembled: Resembled | None = None,
+    past_originals: Sequence[Original] = (),
 ) -> Sequence[Any]:
     """Decode a call's arguments, and detect records that were encoded by older or newer code.
 
-    If a record's data has fewer or more fields than its class, or `resembled` has items, the result
-    is an `OlderArguments`, which has the details.
+    If a record's data has fewer or more fields than its class, or `past_originals` has items, the
+    result is an `OlderArguments`, which has the details.
     """
     incomplete: Incomplete = {}
     carriers: list[Carrier] = []
@@ -90,9 +96,9 @@ def arguments_in(
         INCOMPLETE.reset(incomplete_token)
         _CARRIERS.reset(carriers_token)
 
-    if incomplete or carriers or resembled:
+    if incomplete or carriers or past_originals:
         args = OlderArguments(args)
-        args.resembled = resembled
+        args.past_originals = past_originals
         args.source = (decode, values)
         args.incomplete = incomplete
         args.carriers = carriers
@@ -133,9 +139,7 @@ class Origins:
             for key in missing
         }
         self._missing = {default[:2] for default in self._defaults}
-        self.arguments: Collection[int] = ()
-        """The ids of the objects in the command's arguments."""
-        self.copies = Copies()
+        self.check = LossCheck()
         self.carried: dict[str, dict[str, StoredShape]] = {}
         """The shapes of the fields that this code lacks, but passes along in the arguments of the
         timer or task that it is encoding. They are keyed by class name and field name, and go into
@@ -152,34 +156,14 @@ class Origins:
         self._numbers.clear()
 
     def receive(self, carriers: Sequence[Carrier]) -> None:
-        """Count the values that a timer's or task's arguments have in fields that this code lacks.
-
-        Newer code has stored these values. They are counted so that their loss can be detected.
-        """
+        """Count the values that the call's arguments have in fields that this code lacks."""
         for _, data, shape in carriers:
-            self.copies.received.update(newer_values(shape, data))
+            self.check.received.update(newer_values(shape, data))
 
-    def put_back(self, resembled: Resembled) -> None:
-        """Note that the caller has read the command's arguments from an earlier state.
-
-        These arguments may have values in fields that this code lacks, and the command is free to
-        discard those values. That differs from a timer's arguments, which may hold the only copy.
-        `resembled` lists further arguments that may be copies of records from an earlier state.
-        """
-        self.copies = Copies()
-        carriers = {
-            number: (exact_traces(*original), original[1])
-            for number, original in self.noted().items()
-        }
-        others = {-number: ([content], data) for number, (content, data) in enumerate(resembled, 1)}
-        self.copies.put_back = carriers | others
-
-    def noted(self) -> dict[int, tuple[RecordShape, dict[str, Any]]]:
-        """Return the shape and stored data of each record that `note` has remembered.
-
-        The keys are the positions of the data in `_data`.
-        """
-        return {number: (shape, self._data[number]) for _, number, shape in self._records.values()}
+    def read_records(self) -> Iterator[Record]:
+        """Yield the shape and stored data of each record that `note` has remembered."""
+        for _, number, shape in self._records.values():
+            yield shape, self._data[number]
 
     def note(self, record: object, data: dict[str, Any], shape: RecordShape) -> None:
         """Remember the data that a record was decoded from."""
@@ -188,12 +172,7 @@ class Origins:
             number = self._numbers.setdefault(encode(data), len(self._data))
             if number == len(self._data):
                 self._data.append(data)
-            self.copies.unindexed.append((shape, data, True))
         self._records[id(record)] = record, number, shape
-
-    def has_read(self, data: dict[str, Any]) -> bool:
-        """Tell whether the command has decoded a record with this data from the state."""
-        return encode(data) in self._numbers
 
     def data_of(self, number: int, old: dict[str, Any] | None) -> dict[str, Any]:
         """Return the stored data that supplies the fields which a record's class lacks.
@@ -211,8 +190,8 @@ class Origins:
         """Encode a record, and note under the key `ORIGIN` where the record came from.
 
         A record that was read from the state gets the number of its stored data, from which the
-        fields that its class lacks are restored later. A record from the command's arguments gets
-        its negated `id`.
+        fields that its class lacks are restored later. An argument that an older caller has sent
+        without some fields gets its negated `id`.
 
         Newer code may have split the class in two, so that two places store different extra fields.
         A record that moves between such places gets no number, as if the command had constructed
@@ -224,14 +203,10 @@ class Origins:
         data = codec.encode(record)
         noted = self._records.get(id(record))
         if shape.unknown is PASSED_ON:
-            self.copies.note_stored(shape.name)
             if noted and noted[1] >= 0:
-                if noted[1] < self._carriers:
-                    self.copies.received.subtract(newer_values(noted[2], self._data[noted[1]]))
                 return self._carrying(shape.name, data, self._data[noted[1]], noted[2])
 
-            self.copies.unindexed.append((shape, data, False))
-            self.copies.insert(shape, data, is_argument=id(record) in self.arguments)
+            self.check.note_built(shape, data, None)
             # Leave out the fields that an older caller has not sent, if they still have their
             # defaults.
             return {
@@ -246,13 +221,8 @@ class Origins:
             data[ORIGIN] = -id(record)
         elif noted and self._fits(*noted[1:], shape):
             data[ORIGIN] = noted[1]
-            self.copies.put_back.pop(noted[1], None)
-            if self._defaults and noted[1] >= 0:
-                self._check_reset(type(record), shape, data, self._data[noted[1]])
-        else:
-            self.copies.unindexed.append((shape, data, False))
-            if id(record) in self.arguments:
-                data[ORIGIN] = -id(record)
+            if self._missing and noted[1] >= 0:
+                self._check_omitted(type(record), shape, data, self._data[noted[1]])
 
         return data
 
@@ -279,22 +249,16 @@ class Origins:
                     unset.add(key)
         return data | {UNSET: sorted(unset)} if unset else data
 
-    def _check_reset(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
-        """Check whether a command has changed a field that its caller's older code does not have.
+    def _check_omitted(self, cls: type, shape: RecordShape, new: Any, old: Any) -> None:
+        """Refuse the command if it has changed a stored field that one of its arguments lacks.
 
-        Such a field has its default in the command's arguments, and the command may have copied
-        that default into a stored record by accident. So setting the stored field to its default
-        fails the command, and any other change of it gets a warning. `old` and `new` are the stored
-        record's data before and after the change.
+        `old` and `new` are the stored record's data before and after the change.
         """
         old = {**shape.fills, **old}
         for key in shape.unknown:
             if (cls, key) in self._missing and key in new and new[key] != old.get(key):
-                is_fill = new[key] == shape.fills.get(key, new)
-                if is_fill or (cls, key, encode(new[key])) in self._defaults:
-                    self.copies.error = lost(shape.name, key, "resets it to the default")
-                else:
-                    self.copies.note_warning(WarningKind.MAY_BE_DEFAULT, shape.name, key)
+                reason = "changes it, and has an argument with only the default in that field"
+                self.check.refuse(lost(shape.name, key, reason, UPGRADE_CALLER))
 
     def complete(self, number: int, old: dict[str, Any] | None) -> None:
         """Fill in an older caller's argument from the stored record that the argument overwrites.
@@ -317,6 +281,15 @@ TASK_ORIGINS: ContextVar[Origins | None] = ContextVar("task_origins", default=No
 """The `Origins` of the running task, if its arguments have records with fewer or more fields than
 their classes; otherwise None.
 """
+
+
+def untraced(unpack: Callable[[bytes], T], row: bytes) -> T:
+    """Decode a row that the command's own code does not see, so that it does not count as read."""
+    token = ORIGINS.set(None)
+    try:
+        return unpack(row)
+    finally:
+        ORIGINS.reset(token)
 
 
 def traced(codec: Codec, shape: RecordShape) -> Codec:

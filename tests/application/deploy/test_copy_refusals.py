@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from support.applications import node_of, program
+from support.applications import builder, node_of, program
 from support.shared_nodes import Cluster
 
-from dengine_sm import CommandFailed, DeployPending
+from dengine_sm import CommandFailed, DeployPending, ManualClock
 
 SHOP = """
 @dataclasses.dataclass
@@ -23,7 +23,8 @@ class Shop(Machine):
 
     @command
     def remind(self, item: Item) -> None:
-        pass
+        self.rows[9] = Item(item.n)
+        self.call_later(timedelta(days=1), Shop.remind, Item(item.n))
 
     @query
     def all(self) -> dict[int, tuple[int, str]]:
@@ -44,18 +45,16 @@ async def run(machine, directory, code):
 
 
 @pytest.mark.slow
-async def test_numbers_that_any_python_shares_do_not_mark_a_copy(tmp_path):
-    """CPython 3.15 has one object for each integer up to 1024; earlier versions stop at 256."""
+@pytest.mark.parametrize("n", [1, 5000])
+async def test_a_refusal_does_not_depend_on_the_objects_that_python_shares(tmp_path, n):
     old, new = shop(), shop(TAG)
     await run(old, tmp_path, "pass")
-    await run(new, tmp_path, "rows[1], rows[2] = Item(1023, 'a'), Item(1024, 'b')")
+    await run(new, tmp_path, f"rows[1], rows[2] = Item({n}, 'a'), Item({n + 1}, 'b')")
 
-    await run(old, tmp_path, SWAP)
-    await run(old, tmp_path, "for key, one in [*rows.items()]: rows[key] = Item(one.n + 1)")
+    with pytest.raises(CommandFailed, match=r"reads one Item.* in place, or declare the field"):
+        await run(old, tmp_path, SWAP)
 
-    with pytest.raises(CommandFailed, match="with a copy of another"):
-        await run(old, tmp_path, "rows[2] = Item(rows[1].n)")
-    assert await run(new, tmp_path, "pass") == {1: (1025, "a"), 2: (1024, "b")}
+    assert await run(new, tmp_path, "pass") == {1: (n, "a"), 2: (n + 1, "b")}
 
 
 @pytest.mark.slow
@@ -64,7 +63,7 @@ async def test_numbers_that_any_python_shares_do_not_mark_a_copy(tmp_path):
     [
         (SWAP, {1: (6000, ""), 2: (5000, "")}),
         ("rows[1] = Item(7); del rows[2]", {1: (7, "")}),
-        ("self.call_later(timedelta(hours=1), Shop.remind, rows.pop(2))", {1: (5000, "")}),
+        ("self.call_later(timedelta(hours=1), Shop.remind, Item(rows.pop(2).n))", {1: (5000, "")}),
     ],
 )
 async def test_a_command_that_would_lose_a_dropped_field_waits(tmp_path, code, expected):
@@ -81,3 +80,20 @@ async def test_a_command_that_would_lose_a_dropped_field_waits(tmp_path, code, e
         await behind.stop()
         await ahead.execute(new.do, code)
         assert await ahead.query(new.all) == expected
+
+
+async def test_a_timer_runs_once_the_field_that_it_carries_is_dropped(tmp_path):
+    old, new, last, clock = shop(), shop(TAG), shop("__dropped__ = ('tag',)"), ManualClock()
+    for machine, code in [
+        (old, "pass"),
+        (new, "rows[1] = Item(5, 'a')"),
+        (old, "self.call_later(timedelta(hours=1), Shop.remind, rows.pop(1))"),
+    ]:
+        async with builder(machine, tmp_path).clock(clock).build() as node:
+            await node.execute(machine.do, code)
+
+    async with builder(last, tmp_path).clock(clock).build() as node:
+        clock.advance(7200)
+        await node.execute(last.do, "pass")
+
+        assert await node.query(last.all) == {9: (5, "")}

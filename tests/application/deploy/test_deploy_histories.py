@@ -58,12 +58,12 @@ async def test_some_code_always_serves_every_value(tmp_path, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(1))
+@pytest.mark.parametrize("seed", seeds(3))
 async def test_a_newer_field_keeps_its_value_or_the_call_fails(tmp_path, seed):
     history = CallHistory(seed, tmp_path)
 
     for release, following in pairwise([0, 1, 2, *history.rng.choices(range(3), k=3), 0, 1, 2, 2]):
-        await history.serve(release, following, calls=12)
+        await history.serve(release, following, calls=25)
 
     assert history.kept
     assert history.refused

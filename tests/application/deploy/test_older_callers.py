@@ -43,7 +43,8 @@ KINDS = {
 }
 FILL = (
     "for n in 1, 2: self.users[n] = User(name=f'u{n}', credit=n * 100, visited=[Address('x', n)])\n"
-    "self.named['a'] = self.owner = self.users[1]; self.queue[:] = self.users.values()"
+    "self.named['a'], self.owner = deepcopy(self.users[1]), deepcopy(self.users[1])\n"
+    "self.queue[:] = map(deepcopy, self.users.values())"
 )
 STATE = "self.users, self.named, self.queue, self.owner"
 LOST = r"lacks the field (User.credit|Address.zip)"
@@ -70,8 +71,8 @@ async def test_an_older_callers_record_keeps_the_fields_of_the_one_it_overwrites
     old, new = await releases(tmp_path, kind)
 
     async with node_of(new, tmp_path) as node:
-        await send(node, old, "self.users[1] = self.named['a'] = self.owner = user")
-        await send(node, old, "self.users[3] = user")
+        for place in "users[1]", "named['a']", "owner", "users[3]":
+            await send(node, old, f"self.{place} = user")
 
         users = "self.users[1], self.named['a'], self.owner, self.users[3]"
         shown = f"[(one.name, one.credit, one.visited[0].zip) for one in ({users})]"
@@ -82,7 +83,8 @@ async def test_an_older_callers_record_keeps_the_fields_of_the_one_it_overwrites
 @pytest.mark.parametrize(
     ("code", "credit"),
     [
-        ("self.users[1].credit -= 5", 95),
+        ("self.users[2] = user; self.users[1].credit -= 5", 95),
+        ("self.users[2] = user; self.users[1].name = 'Eve'", 100),
         ("self.users[1].name = user.name; del self.users[2]", 100),
         ("self.users[1] = user; self.users[2].age = self.users[1].credit", 100),
         ("self.users[1] = user; assert user.credit", 100),
@@ -110,11 +112,14 @@ async def test_an_older_callers_command_fails_where_it_would_lose_a_field(tmp_pa
     old, new = await releases(tmp_path)
     codes = [
         "self.users[1] = replace(user, age=1)",
-        "self.users[1] = self.users[2] = user",
+        "self.users[1] = user; self.users[2] = deepcopy(user)",
         "del self.users[1]; self.users[3] = user",
         "self.queue[0] = user",
         "user.credit += 10; self.users[1] = user",
         "self.users[1].credit = user.credit",
+        "self.users[1].credit = user.credit + 10",
+        "self.users[1] = replace(self.users[1], credit=user.credit + 10)",
+        "del self.users[1]; self.users[2] = user",
         "for name, value in vars(user).items(): setattr(self.owner, name, value)",
         "self.queue[0].visited[0].zip = user.visited[0].zip",
         "self.named['b'] = user; self.named['a'].credit = user.credit",
@@ -150,8 +155,8 @@ async def test_a_timer_with_a_record_of_older_code_keeps_the_stored_value(tmp_pa
 LOSING_COPIES = {
     "dataclass": [
         "self.named['b'] = deepcopy(self.users[1]); del self.users[1]",
-        "self.named['b'] = u = self.users.pop(1); self.users[1] = replace(u)",
-        "u = self.users; u[3] = one = u.pop(1); u[1] = replace(one); u[1].age = 1",
+        "self.named['b'] = u = self.users.pop(1); self.users[1] = deepcopy(u)",
+        "u = self.users; u[3] = one = u.pop(1); u[1] = deepcopy(one); u[1].age = 1",
         "self.users[2] = replace(self.users.pop(1))",
         "u = self.users; u[1], u[2] = deepcopy(u[2]), deepcopy(u[1])",
         "u = replace(self.users[1]); self.users.clear(); self.users[1] = u",
@@ -169,7 +174,7 @@ LOSING_COPIES = {
     ],
     "tuple": [
         "self.queue.append(self.queue.pop(0)._replace(age=1))",
-        "self.owner = self.users[2]._replace()",
+        "self.owner = self.users[2]._replace(visited=[])",
     ],
 }
 
@@ -214,7 +219,9 @@ async def test_older_code_swaps_records_and_overwrites_them_with_their_own_copie
     old, new = await releases(tmp_path)
     swap = "u = self.users; u[1], u[2] = u[2], u[1]"
 
-    await run(old, tmp_path, f"{swap}; u[1], u[2] = replace(u[1]), replace(u[2], age=1)")
+    await run(old, tmp_path, swap)
+    await run(old, tmp_path, "self.users[1] = deepcopy(self.users[1])")
+    await run(old, tmp_path, "self.users[2] = replace(self.users[2], age=1)")
 
     shown = "[(one.name, one.credit) for one in self.users.values()]"
     assert await run(new, tmp_path, show=shown) == "[('u2', 200), ('u1', 100)]"
@@ -335,18 +342,6 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
     assert await run(old, tmp_path, "self.seats[Plan.FREE] += 10", shown) == "[[1, 2], [1, 2]]"
     assert await run(new, tmp_path, "pass", shown) == "[[2, 1], [2, 1]]"
     assert await run(new, tmp_path, show="[*self.seats.values()]") == "[3, 2, 11]"
-
-
-@pytest.mark.slow
-async def test_a_value_that_may_come_from_an_older_callers_default_is_announced(tmp_path, caplog):
-    old, new = await releases(tmp_path)
-
-    async with node_of(new, tmp_path) as node:
-        await send(node, old, "self.users[1] = user; self.users[1].name = 'Eve'")
-        assert "older caller" not in caplog.text
-        await send(node, old, "self.users[1].credit = user.credit + 10")
-
-    assert "take has changed User.credit for an older caller" in caplog.text
 
 
 @pytest.mark.slow

@@ -1,12 +1,15 @@
-"""Older code may store records that only look like copies; the results are those of 0.3.0."""
+"""Older code stores the records that it has built, unless they may be copies that lose a value."""
 
 from __future__ import annotations
+
+from unittest.mock import Mock
 
 import pytest
 from support.applications import node_of, program
 from support.variants import spread
 
 from dengine_sm import CommandFailed
+from dengine_sm.application._types import copies
 
 SHOP = """
 import attrs, pydantic
@@ -47,8 +50,8 @@ NAME, TAG = "name: str = ''", "tag: str = ''"
 FILL = """
 rows.clear(); named.clear(); queue.clear(); boxes.clear()
 for n, tag in (1, 'a'), (2, 'b'):
-    item = Item(n=n, name=%r, tag=tag)
-    rows[n] = named[n] = item; queue.append(item); boxes[n] = Box(item)
+    rows[n] = item = Item(n=n, name=%r, tag=tag)
+    named[n] = copy(item); queue.append(copy(item)); boxes[n] = Box(copy(item))
 """
 ADDED = [(2, "a"), (3, "b"), (1, "")]
 KEYED = [
@@ -60,8 +63,9 @@ KEYED = [
         "@[3].n += 1",
         [(2, "a"), (3, "b"), (2, "")],
     ),
-    ("for key, one in [*@.items()]: @[key] = copy(one, n=one.n + 1)", ADDED[:2]),
-    ("a, b = @[1], @[2]; @[1], @[2] = copy(a, n=b.n), copy(b, n=a.n)", [(2, "a"), (1, "b")]),
+    ("@[1] = copy(@[1], n=5)", [(5, "a"), (2, "b")]),
+    ("@[1], @[2] = Item(n=5), Item(n=6)", [(5, "a"), (6, "b")]),
+    ("@[3] = @.pop(2); @[4] = Item(n=4)", [(1, "a"), (2, "b"), (4, "")]),
 ]
 HARMLESS = [
     *(
@@ -69,16 +73,30 @@ HARMLESS = [
         for place in ("rows", "named")
         for code, rows in KEYED
     ),
-    ("rows", "rows[3] = rows.pop(2); rows[2] = Item(name='new')", [(1, "a"), (0, ""), (2, "b")]),
+    ("queue", "queue[:] = [copy(one) for one in queue[::-1]]", [(2, "b"), (1, "a")]),
+    ("queue", "queue.insert(1, Item(n=5))", [(1, "a"), (5, ""), (2, "b")]),
+    ("queue", "queue[:] = [Item(n=5), *queue]", [(5, ""), (1, "a"), (2, "b")]),
     ("queue", "queue.append(Item(name=queue[0].name))\nfor one in queue: one.n += 1", ADDED),
     (
         "boxes",
         "boxes[3] = Box(Item(name=boxes[1].item.name))\nfor box in boxes.values(): box.item.n += 1",
         ADDED,
     ),
-    ("boxes", "for box in boxes.values(): box.item = copy(box.item, n=box.item.n + 1)", ADDED[:2]),
+    ("boxes", "boxes[1].item = copy(boxes[1].item, n=5)", [(5, "a"), (2, "b")]),
 ]
 SWAP = "rows[1], rows[2] = copy(rows[2]), copy(rows[1])"
+IN_DOUBT = [
+    SWAP,
+    "rows[1] = copy(rows[2], n=7)",
+    "rows[1] = copy(rows[2], n=1)",
+    "for key, one in [*rows.items()]: rows[key] = copy(one, n=one.n + 1)",
+    "for box in boxes.values(): box.item = copy(box.item, n=box.item.n + 1)",
+    "rows[3] = one = rows.pop(1); rows[1] = copy(one)",
+    "boxes[3] = box = boxes.pop(1); boxes[1] = Box(copy(box.item))",
+    "rows[3] = queue[0]; queue[0] = Item(n=7)",
+    "rows[3] = Item(n=rows.pop(1).n + 10); named[3] = queue[0]",
+    "try: rows[3] = Item(n=rows.pop(1).n)\nexcept TypeError: pass",
+]
 
 
 def shop(kind, *fields):
@@ -98,7 +116,7 @@ async def shown(machine, directory, place):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "name"), spread(KINDS, ["equal", ""]))
-async def test_records_that_become_equal_to_others_are_no_copies(tmp_path, kind, name):
+async def test_older_code_inserts_moves_and_replaces_one_row(tmp_path, kind, name):
     old, new = shop(kind, NAME), shop(kind, NAME, TAG)
     await run(old, tmp_path, "pass")
     await run(new, tmp_path, FILL % name)
@@ -112,47 +130,66 @@ async def test_records_that_become_equal_to_others_are_no_copies(tmp_path, kind,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", KINDS)
-async def test_a_copy_is_recognized_among_equal_names(tmp_path, kind):
+@pytest.mark.parametrize(("kind", "name"), spread(KINDS, ["equal", ""]))
+async def test_a_record_that_may_be_a_copy_is_refused(tmp_path, kind, name):
     old, new = shop(kind, NAME), shop(kind, NAME, TAG)
-    await run(old, tmp_path, "pass")
-    await run(new, tmp_path, FILL % "equal")
-
-    with pytest.raises(CommandFailed, match="overwrites a Item with a copy of another"):
-        await run(old, tmp_path, SWAP)
-
-
-async def test_rows_that_share_the_default_of_an_added_field_are_no_copies(tmp_path):
-    name = "name: str = 'default'"
-    first, old, new = (
-        shop("dataclass", *one) for one in ([TAG], [TAG, name], [TAG, name, "x: int = 0"])
-    )
-    await run(first, tmp_path, "rows[1], rows[2] = Item(1), Item(2)")
-    await run(old, tmp_path, "pass")
-    await run(new, tmp_path, "rows[1].x = 1")
-
-    await run(old, tmp_path, "rows[1] = Item(n=rows[2].n, name=rows[2].name)")
-
-    assert await shown(new, tmp_path, "rows") == [(2, ""), (2, "")]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "code", "is_warned"),
-    [
-        ("", SWAP, True),
-        ("equal", "rows[1] = copy(rows[2], n=7)", True),
-        ("", "rows[3] = one = rows.pop(1); rows[1] = copy(one)", True),
-        ("equal", "for key, one in [*rows.items()]: rows[key] = copy(one, n=one.n + 1)", False),
-        ("", "rows[3] = Item()\nfor one in rows.values(): one.n += 1", False),
-    ],
-)
-async def test_a_record_that_may_be_a_copy_gets_a_warning(tmp_path, caplog, name, code, is_warned):
-    old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
     await run(old, tmp_path, "pass")
     await run(new, tmp_path, FILL % name)
 
-    await run(old, tmp_path, code)
+    async with node_of(old, tmp_path) as node:
+        for code in IN_DOUBT:
+            print(code)
+            with pytest.raises(CommandFailed, match=r"Item\.tag, and would lose its value"):
+                await node.execute(old.do, code)
 
-    text = "Shop.do is missing the field Item.tag, and has stored a record that may be a copy"
-    assert is_warned == (text in caplog.text)
+    for place in "rows", "named", "queue", "boxes":
+        assert await shown(new, tmp_path, place) == [(1, "a"), (2, "b")]
+
+
+async def test_older_code_rebuilds_rows_whose_newer_values_are_equal(tmp_path):
+    old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, FILL % "equal" + "rows[2].tag = 'a'")
+
+    await run(old, tmp_path, SWAP)
+
+    assert await shown(new, tmp_path, "rows") == [(2, "a"), (1, "a")]
+
+
+async def test_a_row_without_newer_values_is_not_overwritten_by_a_copy(tmp_path):
+    old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, "rows[1], rows[2] = Item(1), Item(2, tag='b')")
+
+    for code in "rows[1] = copy(rows[2])", "del rows[1]; rows[1] = copy(rows[2])":
+        with pytest.raises(CommandFailed, match="reads one Item, and overwrites another"):
+            await run(old, tmp_path, code)
+
+
+async def test_declaring_the_field_ends_the_refusal(tmp_path):
+    old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, FILL % "equal")
+
+    await run(old, tmp_path, "pass")
+
+    await run(shop("dataclass", NAME, TAG), tmp_path, SWAP)
+
+    assert await shown(new, tmp_path, "rows") == [(2, "b"), (1, "a")]
+
+
+async def test_the_check_is_linear_in_the_rows(tmp_path, monkeypatch):
+    old, new = shop("dataclass", NAME), shop("dataclass", NAME, TAG)
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, "for n in range(200): named[n] = Item(n, tag='a')")
+    monkeypatch.setattr(copies, "encode", encode := Mock(wraps=copies.encode))
+
+    counts = []
+    for rows in 100, 200:
+        await run(old, tmp_path, f"for n in range({rows}): named[n] = Item(named[n].n + 1)")
+        counts.append(encode.call_count)
+        encode.reset_mock()
+    await run(new, tmp_path, "for n in range(200): named[n] = copy(named[n], n=0)")
+
+    assert 0 < counts[1] <= 2 * counts[0]
+    assert encode.call_count == 0

@@ -1,4 +1,4 @@
-"""After a rollback, harmless code runs, suspect code warns, and jobs carry newer fields."""
+"""After a rollback, harmless code runs, suspect code fails, and jobs carry newer fields."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from support.newer_fields import (
     CREDIT,
     CREDITS,
     MORE,
-    STRICT,
     TAKE,
     UNUSED,
     release,
@@ -18,7 +17,7 @@ from support.newer_fields import (
     send,
 )
 from support.polling import until_async
-from support.site import run, site
+from support.site import prepared, run, site
 from support.variants import spread
 
 from dengine_sm import CommandFailed, ManualClock
@@ -39,25 +38,20 @@ KINDS = {
 @pytest.mark.parametrize(
     ("code", "credits"),
     [
-        ("del self.users[1]; self.users.add(User('eve'))", {2: 200, 3: 0}),
-        ("del self.users[1]; self.users.add(user)", {2: 200, 3: 0}),
-        ("assert self.users.pop(1).name; self.users.add(User('u1'))", {2: 200, 3: 0}),
-        ("del self.users[1]; self.users[1] = User('eve')", {1: 0, 2: 200}),
+        ("del self.users[1]", {2: 200}),
+        ("self.users.add(user)", {1: 100, 2: 200, 3: 0}),
+        ("self.users[1] = user", {1: 100, 2: 200}),
         ("self.users[3] = deepcopy(self.users[1])", {1: 100, 2: 200, 3: 0}),
-        ("self.users = {2: self.users[1], 3: User('eve')}", {2: 100, 3: 0}),
-        ("self.queue = [*self.queue[1:], User('eve')]", {1: 100, 2: 200}),
-        ("self.users.clear(); self.users[1] = User('eve')", {1: 0}),
-        ("self.queue.append(User('eve')); self.queue.pop(0)", {1: 100, 2: 200}),
-        ("self.queue[:] = [*self.queue[1:], User('eve')]", {1: 100, 2: 200}),
-        (
-            "a, b = self.users.values(); "
-            "self.users[1], self.users[2] = replace(a, age=5000), replace(b, age=6000)",
-            {1: 100, 2: 200},
-        ),
+        ("self.users[1] = deepcopy(self.users[1])", {1: 100, 2: 200}),
+        ("self.users[1] = replace(self.users[1], visited=[])", {1: 100, 2: 200}),
+        ("self.users = {3: self.users[1], 2: self.users[2], 4: user}", {2: 200, 3: 100, 4: 0}),
+        ("self.queue = [User('eve'), *self.queue]", {1: 100, 2: 200}),
+        ("del self.users[1]; self.users[2].visited.append(self.queue[0].visited.pop())", {2: 200}),
+        ("later(self, 'pass', self.users.pop(1))", {2: 200}),
     ],
 )
-async def test_harmless_older_code_runs_even_if_strict(tmp_path, code, credits):
-    old, new = await releases(tmp_path, STRICT)
+async def test_harmless_older_code_runs(tmp_path, code, credits):
+    old, new = await releases(tmp_path)
 
     async with node_of(old, tmp_path) as node:
         await send(node, old, code)
@@ -65,49 +59,71 @@ async def test_harmless_older_code_runs_even_if_strict(tmp_path, code, credits):
     assert await run(new, tmp_path, show=CREDITS) == repr(credits)
 
 
-@pytest.mark.parametrize(
-    ("code", "credits"),
-    [
-        ("self.users[1].credit += 1; self.users.add(user)", {1: 101, 2: 200, 3: 0}),
-        (
-            "self.users[1] = replace(self.users[1], credit=7); self.users.add(user)",
-            {1: 7, 2: 200, 3: 0},
-        ),
-        ("del self.users[1]; self.users.add(user)", {2: 200, 3: 0}),
-    ],
-)
-async def test_code_that_knows_a_field_changes_it_for_an_older_caller(tmp_path, code, credits):
+async def test_code_that_knows_a_field_does_not_change_it_for_an_older_caller(tmp_path):
     old, new = await releases(tmp_path)
+    code = "self.users[1].credit += 1; self.users.add(user)"
 
     async with node_of(new, tmp_path) as node:
-        await send(node, old, code)
+        with pytest.raises(CommandFailed, match="Declare the field in the caller's code"):
+            await send(node, old, code)
+        await send(node, new, code)
 
-        assert await node.query(new.show, CREDITS) == repr(credits)
+        assert await node.query(new.show, CREDITS) == "{1: 101, 2: 200, 3: 0}"
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
-@pytest.mark.parametrize(
-    ("code", "text"),
-    [
-        ("self.users[1] = replace(self.users[2], age=2000, visited=[])", "may be a copy"),
-        ("self.users[3] = replace(self.users.pop(1), name='new', visited=[])", "may be a copy"),
-        ("del self.users[1]; self.users[3] = user", "inserts a similar one from a caller"),
-    ],
-)
-async def test_a_record_that_may_be_a_copy_is_a_warning(tmp_path, caplog, code, text, is_strict):
-    old, new = await releases(tmp_path, *[STRICT] * is_strict)
+IN_DOUBT = [
+    "del self.users[1]; self.users.add(User('eve'))",
+    "del self.users[1]; self.users.add(user)",
+    "del self.users[1]; self.users[1] = User('eve')",
+    "del self.users[1]; self.users[2] = replace(self.users[2], age=31)",
+    "self.users = {2: self.users[1], 3: User('eve')}",
+    "self.users.clear(); self.users[1] = User('eve')",
+    "self.queue = [*self.queue[1:], User('eve')]",
+    "self.queue.append(User('eve')); self.queue.pop(0)",
+    "self.queue[:] = [*self.queue[1:], User('eve')]",
+    "self.queue.extend(self.users.values()); self.users = {1: User('eve')}",
+    "self.users[1] = replace(self.users[2], age=2000, visited=[])",
+    "self.users[3] = replace(self.users.pop(1), name='new', visited=[])",
+    "self.users[1].visited = [Address(one.city.upper()) for one in self.users[1].visited]",
+    "self.users[1].home = Address(self.users[1].visited.pop().city)",
+    "after_commit(greet, [one := self.users.pop(1)]); self.users[3] = User(one.name)",
+    "del self.users[1]; self.users[3] = user",
+]
+
+
+async def test_a_record_that_may_be_a_copy_is_refused(tmp_path):
+    old, new = await releases(tmp_path)
+    before = await run(new, tmp_path, show="self.users, self.queue")
 
     async with node_of(old, tmp_path) as node:
-        sent = send(node, old, code, "User(name='u1', age=31)")
-        if is_strict:
-            with pytest.raises(CommandFailed, match=f"{text}.*strict=True"):
-                await sent
-        else:
-            await sent
+        for code in IN_DOUBT:
+            print(code)
+            with pytest.raises(CommandFailed, match=r"would lose .* in place, or declare"):
+                await send(node, old, code)
 
-    assert (text in str(caplog.messages)) != is_strict
-    if is_strict:
-        assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200}"
+    assert await run(new, tmp_path, show="self.users, self.queue") == before
+
+
+async def test_a_conversion_to_another_class_loses_no_field_of_the_same_name(tmp_path):
+    old, _ = await prepared(
+        tmp_path,
+        (release(), "pass"),
+        (release(User=CREDIT, Address=CREDIT), "self.users[1] = User('u1', credit=100)"),
+    )
+    convert = "self.queue[0].visited.append(Address(self.users.pop(1).name))"
+    await run(old, tmp_path, "self.queue.append(User('eve'))")
+
+    with pytest.raises(CommandFailed, match=r"User\.credit, and would lose"):
+        await run(old, tmp_path, convert)
+
+
+async def test_older_code_deletes_a_record_and_inserts_one_of_an_unrelated_class(tmp_path):
+    old, new = await releases(tmp_path)
+    await run(old, tmp_path, "self.users[1].visited.clear()")
+
+    await run(old, tmp_path, "del self.users[1]; self.users[2].home = Address('x')")
+
+    assert await run(new, tmp_path, show=CREDITS) == "{2: 200}"
 
 
 @pytest.mark.parametrize(
@@ -129,7 +145,7 @@ async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):
     old, _ = await releases(tmp_path)
 
     async with node_of(old, tmp_path) as node:
-        with pytest.raises(CommandFailed, match="stores the caller's copy of it"):
+        with pytest.raises(CommandFailed, match=r"removes such a .*, and stores a built record"):
             user = "User('u1', 30, visited=[Address('c1')])"
             await send(node, old, "del self.users[1]; self.users[3] = user", user)
 
@@ -137,7 +153,7 @@ async def test_a_callers_copy_of_a_removed_record_is_refused(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "runs_in"), spread(KINDS, ["old", "new", "newer"]))
 async def test_a_timer_carries_the_newer_fields(tmp_path, kind, runs_in):
-    old, new = await releases(tmp_path, STRICT, *KINDS[kind])
+    old, new = await releases(tmp_path, *KINDS[kind])
     fields = {"User": f"{CREDIT}\n    rank: int = 5", "Address": "zip: int = 0"}
     newer = program(release(*KINDS[kind], **fields)).Site
     clock, machine = ManualClock(), {"old": old, "new": new, "newer": newer}[runs_in]
@@ -174,7 +190,7 @@ async def test_a_timer_carries_a_default_and_leaves_a_later_field_alone(tmp_path
 
 @pytest.mark.parametrize(("kind", "runs_in"), spread(KINDS, ["old", "new"]))
 async def test_a_task_carries_the_newer_fields(tmp_path, kind, runs_in):
-    old, new = await releases(tmp_path, STRICT, *KINDS[kind])
+    old, new = await releases(tmp_path, *KINDS[kind])
     machine = old if runs_in == "old" else new
     greeted = machine.take.function.__globals__["greeted"]
     code = "greet.function.__module__ = %r; after_commit(greet, [self.users[1], User(name='eve')])"
@@ -259,9 +275,34 @@ async def test_a_timer_with_newer_fields_waits_beside_one_of_old_code(tmp_path):
     assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200, 8: 100, 9: 200}"
 
 
-async def test_a_timer_that_would_store_a_copy_of_its_argument_waits(tmp_path, caplog):
+async def test_a_timer_stores_a_copy_of_its_argument_where_that_loses_nothing(tmp_path):
     (old, new), clock = await releases(tmp_path), ManualClock()
-    code = "later(self, 'self.users[9] = replace(user, age=5)', self.users.pop(1))"
+    code = "later(self, 'self.users[%d] = replace(user, age=5)', self.users[%d]);"
+
+    async with builder(old, tmp_path).clock(clock).build() as node:
+        await node.execute(old.do, "self.users[3] = User('u3')")
+        await node.execute(old.do, code % (1, 1) + code % (3, 3) + code % (4, 3))
+        clock.advance(120)
+        await node.execute(
+            old.do, "assert [one.age for one in self.users.values()] == [5, 30, 5, 5]"
+        )
+
+    assert await run(new, tmp_path, show=CREDITS) == "{1: 100, 2: 200, 3: 0, 4: 0}"
+
+
+@pytest.mark.parametrize(
+    ("copy", "credits"),
+    [
+        ("self.users[9] = replace(user, age=5)", {2: 200, 9: 100}),
+        ("self.users[9] = replace(user); after_commit(greet, [user])", {2: 200, 9: 100}),
+        ("self.users[2] = replace(user)", {2: 100}),
+    ],
+)
+async def test_a_timer_that_would_store_a_copy_of_its_argument_waits(
+    tmp_path, caplog, copy, credits
+):
+    (old, new), clock = await releases(tmp_path), ManualClock()
+    code = f"later(self, {copy!r}, self.users.pop(1))"
 
     async with builder(old, tmp_path).clock(clock).build() as node:
         await node.execute(old.do, code)
@@ -272,7 +313,7 @@ async def test_a_timer_that_would_store_a_copy_of_its_argument_waits(tmp_path, c
         await node.execute(new.do, "pass")
 
     assert "would lose its value" in caplog.text
-    assert await run(new, tmp_path, show=CREDITS) == "{2: 200, 9: 100}"
+    assert await run(new, tmp_path, show=CREDITS) == repr(credits)
 
 
 SENDS_BACK = """

@@ -31,7 +31,7 @@ class Address:
     homes: list[Address]
     {customer}
 
-class Shop(Machine, strict={strict}):
+class Shop(Machine):
     customers: Table[int, Customer]
 
     @command
@@ -72,7 +72,7 @@ customers[3] = Customer(email='wrong', homes=[Address('Oslo', 9)], vat_id='wrong
 PUT_BACK = "for key, row in rows.items(): customers.setdefault(key, row)"
 OVERWRITE = "for key, row in rows.items(): customers[key] = row"
 BEFORE = {1: ("V1", 1), 2: ("V2", 2), 3: (None, 3)}
-WARNING = r"missing the field (Address\.zip|Customer\.vat_id), and has stored a record that may be"
+LOST = r"lacks the field (Address\.zip|Customer\.vat_id), and would lose its value"
 
 
 @pytest.fixture(autouse=True)
@@ -84,14 +84,14 @@ def _own_past(monkeypatch):
 class Rollback:
     """A release has added fields, damaged two rows, and was rolled back."""
 
-    def __init__(self, where, kind="dataclass", *, is_strict=True, before_mistake=lambda: None):
-        parts = {"head": HEADS[kind], "strict": is_strict}
+    def __init__(self, where, kind="dataclass", *, before_mistake=lambda: None):
+        parts = {"head": HEADS[kind]}
         vat_id = "vat_id: Annotated[str | None, Secret] = None"
         self.where = where
         self.old = program(SHOP.format(**parts, address="", customer="")).Shop
         self.new = program(SHOP.format(**parts, address="zip: int = 0", customer=vat_id)).Shop
         self.run("pass", {})
-        with connect(self.new, where, host=True) as shop:
+        with connect(self.new, where) as shop, shop.serve():
             shop.execute(self.new.do, FILL, {})
             before_mistake()
             self.before = datetime.now()
@@ -99,7 +99,7 @@ class Rollback:
             shop.execute(self.new.do, MISTAKE, {})
 
     def run(self, code, rows):
-        with connect(self.old, self.where, host=True) as shop:
+        with connect(self.old, self.where) as shop, shop.serve():
             shop.execute(self.old.do, code, rows)
 
     def past(self, query="everyone"):
@@ -129,7 +129,11 @@ def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
         rollback.run(OVERWRITE, rows)
     else:
         primary = old if way == "worker" else rollback.new
-        with connect(primary, tmp_path, host=True), connect(old, tmp_path, host=False) as worker:
+        with (
+            connect(primary, tmp_path) as service,
+            service.serve(),
+            connect(old, tmp_path) as worker,
+        ):
             worker.once("repair").execute(old.do, OVERWRITE, rows)
 
     assert rollback.newer() == BEFORE
@@ -139,7 +143,8 @@ def test_rows_of_the_past_keep_their_newer_fields(tmp_path, kind, way):
 def test_only_the_lost_rows_are_put_back_on_a_shared_log(url):
     rollback = Rollback(url)
 
-    rollback.run(PUT_BACK + "\ncustomers[4] = Customer('new', [Address('Bern')])", rollback.past())
+    rollback.run(PUT_BACK, rollback.past())
+    rollback.run("customers[4] = Customer('new', [Address('Bern')])", {})
 
     assert rollback.newer() == BEFORE | {3: ("wrong", 9), 4: (None, 0)}
 
@@ -173,7 +178,7 @@ def test_rows_of_a_restored_directory_keep_their_newer_fields(tmp_path):
 def test_a_row_of_the_present_does_not_revert_a_later_value_of_a_newer_field(tmp_path):
     rollback = Rollback(tmp_path)
     rows = connect(rollback.old, tmp_path, readonly=True).query(rollback.old.everyone)
-    with connect(rollback.new, tmp_path, host=True) as shop:
+    with connect(rollback.new, tmp_path) as shop, shop.serve():
         shop.execute(rollback.new.do, "customers[2].vat_id = 'later'", {})
 
     rollback.run(OVERWRITE, rows)
@@ -191,66 +196,72 @@ def test_a_query_that_returns_no_record_makes_no_later_row_a_copy(tmp_path):
     assert rollback.newer()[4] == (None, 0)
 
 
-def test_a_copy_that_would_lose_a_newer_field_is_refused_if_strict(tmp_path):
+def test_a_copy_that_would_lose_a_newer_field_is_refused(tmp_path):
     rollback = Rollback(tmp_path)
     row = rollback.past()[1]
 
-    with connect(rollback.old, tmp_path, host=True) as shop:
+    with connect(rollback.old, tmp_path) as shop, shop.serve():
         for code, rows in [
             (PUT_BACK, {1: deepcopy(row)}),
             (PUT_BACK, {1: replace(row, homes=[])}),
             (PUT_BACK, rollback.past("copies")),
+            (PUT_BACK, {1: replace(row, email="edited", homes=[])}),
             (OVERWRITE, {3: replace(row)}),
+            ("customers[3] = dataclasses.replace(rows[1], homes=[])", {1: row}),
             ("customers[1] = dataclasses.replace(rows[1], homes=[])", {1: row}),
         ]:
-            with pytest.raises(CommandFailed, match=WARNING):
+            with pytest.raises(CommandFailed, match=LOST):
                 shop.execute(rollback.old.do, code, rows)
-        shop.execute(rollback.old.do, OVERWRITE, {2: replace(rollback.past()[2])})
+        shop.execute(rollback.old.do, OVERWRITE, {2: rollback.past()[2]})
 
     assert rollback.newer() == {2: ("V2", 2), 3: ("wrong", 9)}
 
 
 @pytest.mark.parametrize("kind", usually(HEADS, "model"))
-def test_a_new_row_that_equals_one_of_the_past_only_warns(tmp_path, kind, caplog):
+def test_a_process_that_has_read_the_past_sends_no_record_that_it_has_built(tmp_path, kind):
     rollback = Rollback(tmp_path, kind)
     row = rollback.past()[2]
     new = type(row)(email="same@example.org", homes=[type(row.homes[0])("Rome")])
 
-    rollback.run(PUT_BACK, {4: new})
+    with pytest.raises(CommandFailed, match="Store the very records that the query returned"):
+        rollback.run(PUT_BACK, {4: new})
 
-    assert rollback.newer()[4] == (None, 0)
-    assert "because they are equal" in caplog.text
+    assert 4 not in rollback.newer()
 
 
 @pytest.mark.slow
-def test_such_a_copy_is_stored_with_a_warning_otherwise(tmp_path, caplog):
-    rollback = Rollback(tmp_path, is_strict=False)
+def test_a_newer_service_refuses_a_copy_and_serves_code_that_has_the_field(tmp_path):
+    rollback = Rollback(tmp_path)
+    old, new = rollback.old, rollback.new
+    copy = replace(rollback.past()[1], email="edited", homes=[])
 
-    rollback.run("customers[1] = dataclasses.replace(rows[1])", rollback.past())
+    with connect(new, tmp_path) as service, service.serve(), connect(old, tmp_path) as worker:
+        with pytest.raises(CommandFailed, match=LOST):
+            worker.execute(old.do, PUT_BACK, {1: copy})
 
-    assert rollback.newer()[1] == (None, 1)
-    assert caplog.text.count("missing the field Customer.vat_id") == 1
+        with connect(new, tmp_path, readonly=True, at=rollback.before) as past:
+            service.execute(new.do, OVERWRITE, past.query(new.copies))
+
+    assert rollback.newer() == BEFORE
 
 
-def test_a_row_without_a_newer_key_is_no_copy_of_one_that_has_it(tmp_path, caplog):
+def test_a_row_without_a_newer_key_is_no_copy_of_one_that_has_it(tmp_path):
     def shop(key):
         head = "from typing import NotRequired, TypedDict\nclass Customer(TypedDict):"
-        return program(SHOP.format(head=head, strict=False, address="", customer=key)).Shop
+        return program(SHOP.format(head=head, address="", customer=key)).Shop
 
     old, new = shop(""), shop("vat_id: NotRequired[str]")
     rows = {1: {"email": "a", "homes": [], "vat_id": "V1"}, 2: {"email": "a", "homes": []}}
     for machine, given in (old, {}), (new, rows):
-        with connect(machine, tmp_path, host=True) as live:
+        with connect(machine, tmp_path) as live, live.serve():
             live.execute(machine.do, PUT_BACK, given)
     lost = connect(old, tmp_path, readonly=True, at="now").query(old.everyone)
-    caplog.clear()
 
-    with connect(old, tmp_path, host=True) as live:
+    with connect(old, tmp_path) as live, live.serve():
         live.execute(old.do, "customers.clear()", {})
         live.execute(old.do, PUT_BACK, lost)
 
     assert connect(new, tmp_path, readonly=True).query(new.everyone) == rows
-    assert "may be a copy" not in caplog.text
 
 
 def test_only_the_records_that_the_program_still_has_are_remembered(tmp_path, monkeypatch):
