@@ -28,9 +28,15 @@ async def test_some_code_always_serves_every_value(tmp_path, seed):
             service = node_of(module.Shop, data_dir, backend=backend)
         else:
             service = connect_async(module.Shop, data_dir)
+
+        async def start():
+            await stack.enter_async_context(service)
+            if role == "worker":
+                await stack.enter_async_context(service.serve())
+
         async with AsyncExitStack() as stack:
             print(f"code {code.number} as a {role}")
-            assert await outcome_of(stack.enter_async_context(service)) in (refusals or [COMMITTED])
+            assert await outcome_of(start()) in (refusals or [COMMITTED])
             if refusals:
                 return
             worker = Worker(code, module, service)

@@ -94,7 +94,6 @@ IN_DOUBT = [
     "rows[3] = one = rows.pop(1); rows[1] = copy(one)",
     "boxes[3] = box = boxes.pop(1); boxes[1] = Box(copy(box.item))",
     "rows[3] = queue[0]; queue[0] = Item(n=7)",
-    "rows[3] = Item(n=rows.pop(1).n + 10); named[3] = queue[0]",
     "try: rows[3] = Item(n=rows.pop(1).n)\nexcept TypeError: pass",
 ]
 
@@ -164,6 +163,18 @@ async def test_a_row_without_newer_values_is_not_overwritten_by_a_copy(tmp_path)
     for code in "rows[1] = copy(rows[2])", "del rows[1]; rows[1] = copy(rows[2])":
         with pytest.raises(CommandFailed, match="reads one Item, and overwrites another"):
             await run(old, tmp_path, code)
+
+
+async def test_a_duplicate_of_an_equal_value_hides_no_loss(tmp_path):
+    frozen = "@dataclasses.dataclass(frozen=True)\nclass Item:"
+    old, new = (
+        program(SHOP.format(head=frozen, copy="None", fields=fields)).Shop for fields in ("", TAG)
+    )
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, "rows[1], rows[2] = Item(1, 'a'), Item(2, 'a')")
+
+    with pytest.raises(CommandFailed, match="removes such a Item"):
+        await run(old, tmp_path, "rows[3] = Item(rows.pop(1).n); named[2] = rows[2]")
 
 
 async def test_declaring_the_field_ends_the_refusal(tmp_path):
