@@ -56,9 +56,10 @@ async def test_some_code_always_serves_every_value(tmp_path, seed):
     for _ in range(15):
         code = history.next_code()
         refusals = await history.predict(code, data_dir)
-        await run(
-            code, role := rng.choice(["node", "node", "worker", "worker", "script"]), refusals
-        )
+        role = rng.choice(["node", "node", "worker", "worker", "script"])
+        if refusals and role == "script":  # only a program that serves tries to deploy
+            role = "worker"
+        await run(code, role, refusals)
         if refusals or role == "script":
             await run(history.deployed[-1], "worker")
 
