@@ -247,10 +247,10 @@ def _methods() -> Iterator[str]:
 
 
 _WARNING_TITLES = {
-    WarningKind.TWO_PLACES: "One object stored in two places",
-    WarningKind.NONE_IN_RANGE: "A range that includes `None`",
-    WarningKind.SECOND_LOOP: "A second loop over one view",
-    WarningKind.GROWN_LIST: "A list that grows during a loop",
+    WarningKind.TWO_PLACES: "One record stored in two places",
+    WarningKind.CHANGED_WHILE_SHARED: "A change of an object that two rows share",
+    WarningKind.REMOVED_IN_LOOP: "A loop that goes on after a removal",
+    WarningKind.INEXACT_LOOKUP: "A float among decimals",
     WarningKind.INVALID_ROW: "A lookup while a row is invalid",
     WarningKind.AMBIGUOUS_JSON: "Ambiguous JSON",
     WarningKind.OMITTED_KEY: "A new key that older callers erase",
@@ -261,7 +261,7 @@ _WARNING_TITLES = {
     WarningKind.MAY_BE_MOVED: "A record rebuilt instead of moved",
     WarningKind.MAY_BE_DEFAULT: "A value computed from an omitted field",
 }
-"""The headings of the warnings whose names do not describe the mistake."""
+"""The headings of the refusals whose names do not describe the mistake."""
 
 
 def _warnings() -> Iterator[str]:

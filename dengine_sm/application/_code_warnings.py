@@ -1,11 +1,10 @@
-"""The warnings about a user's code that can run, but may not do what its author means.
+"""The refusals of a user's code that Python could run, but whose meaning is in doubt.
 
-If the right result of such code is known, the node gives that result. If data would be lost, the
-node refuses the call. Every other case goes through `warn`, which warns, or raises if the machine
-is strict. A warning goes to `logging` and not to `warnings`, so that `-W error` stops no program.
+If the right result of such code is known, the node gives that result instead. Only the replay of a
+log of `machine NAME/1` refuses nothing, because its calls have to give their earlier results.
 
 The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of
-warnings is generated from the docstrings of the members.
+refusals is generated from the docstrings of the members.
 """
 
 from __future__ import annotations
@@ -15,151 +14,141 @@ import sys
 from contextvars import ContextVar
 from enum import Enum
 from types import FrameType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._types.misfits import IS_REPLAYING
 
 
 class WarningKind(Enum):
-    """The warnings about code that can run, but may not do what its author means.
+    """The kinds of code that are refused, because they may not do what their author means.
 
-    Such code runs, and logs one warning with your line and the remedy. For a command, the warning
-    is in the log of the process that runs the node.
-
-    In a machine with `strict=True`, each is an error unless its description says otherwise: the
-    line raises `TypeError`, or the class or deploy is refused. A test that uses the fields of an
-    instance directly, outside of a call, gets only warnings.
+    The line raises `TypeError`, or the class or deploy is refused. That also holds for a test that
+    uses the fields of an instance directly, outside of a call.
     """
 
     TWO_PLACES = (
-        "{call} stores one {} object in two places, {}. From the next command on they are two "
-        "objects, so a change of one does not reach the other. Store a key, or a copy.deepcopy"
+        "{call} stores one {} object in two places, {}. From the next command on they would be two "
+        "objects, so a change of one would not reach the other. Store a key, or a copy.deepcopy"
     )
-    """A command stores one mutable object in two places.
+    """A record is a row or the value of a field, and a command stores it in a second place too.
 
-    They are two objects in the next command. Store a key, or a `copy.deepcopy`.
+    Store a key, or a `copy.deepcopy`. Moving a record is no error, and `table.add(table[key])`
+    stores a copy. This is checked when the command ends; after a test's direct change, it is
+    checked when the next call begins.
     """
 
-    NONE_IN_RANGE = (
-        "this range of {} includes rows with None, which sorts before all values. Pass "
-        "include_none=False to leave them out, or include_none=True to keep them"
+    CHANGED_WHILE_SHARED = (
+        "{call} stores one {} object in two places, {}, and then changes it, which would change "
+        "both. Give each place a copy.deepcopy, or make the change before storing the object"
     )
-    """A range with a bound meets a row that has `None` in the field.
+    """A command assigns a row that shares an object with another place, and then changes it.
 
-    The range includes the row, because `None` sorts first. Pass `include_none=False` or
-    `include_none=True`.
+    Rows may share a list or another part, as after `dataclasses.replace`, and each stores its own
+    copy. But a later change in the same command could be meant for one of them or for all. Give
+    each a `copy.deepcopy`, or make the change first.
     """
 
-    SECOND_LOOP = (
-        "a second loop over one {0}() of a selection continues where the first one stopped. To "
-        "start again, keep list(selection.{0}()), or use strict=True; to continue, keep "
-        "iter(selection.{0}())"
+    REMOVED_IN_LOOP = (
+        "a loop over the list {0} goes on after an item was removed, so it would skip items. Loop "
+        "over a copy, as in list(self.{0}), or leave the loop after the removal"
     )
-    """A second loop runs over one `keys()` or `values()` of a selection.
+    """A loop over a list field goes on after an item was removed from the list.
 
-    It continues where the first loop stopped, unless `len`, `list` or `sorted` has been applied to
-    the view. Keep a `list(...)` to loop again, or an `iter(...)` to continue. In a call of a strict
-    machine this is no error: each loop starts at the first row.
+    Python would skip items. Loop over a `list(...)` of the field or over `reversed(...)`, or leave
+    the loop with `break` or `return`.
     """
 
-    GROWN_LIST = (
-        "a loop over the list {} has not visited the items that were added in the loop. To visit "
-        "them, use 'while' with an index; otherwise loop over a copy"
+    INEXACT_LOOKUP = (
+        "a {0} is looked up among {1} values, but 4.99 does not equal Decimal('4.99'). Pass a {1}"
     )
-    """A loop adds items to the list that it runs over.
+    """A `float` is looked up among a table's keys or indexed values that are `Decimal`s.
 
-    The loop misses them. Use `while`, or loop over a copy.
+    It would miss the row that it seems to name, also as a bound or as a part of a tuple. Pass a
+    `Decimal`. Likewise, a `Decimal` that equals no `float` is refused among floats.
     """
 
     INVALID_ROW = (
-        "an index is read while a changed row has an invalid value, so the lookup finds that row "
-        "as it was before. Complete the change before the lookup"
+        "an index is read while a changed row has an invalid value, so the lookup would find that "
+        "row as it was before. Complete the change before the lookup"
     )
     """An index is read while a row that was changed in place has a value of the wrong type.
 
-    The lookup finds the row as it was before the change. Complete the change first.
+    The lookup would find the row as it was before the change. Complete the change first.
     """
 
     UNNAMED_ZONE = (
         "a datetime has a zone with summer time, of the class {}, whose name is not known or "
-        "does not fit its offset. Only the offset is kept, so adding days to it ignores a change "
-        "of the clocks. Use zoneinfo.ZoneInfo"
+        "does not fit its offset. Only the offset could be kept, so adding days to it would ignore "
+        "a change of the clocks. Use zoneinfo.ZoneInfo"
     )
     """A `datetime` has a zone with daylight saving time, and the zone has no known name.
 
-    Examples are dateutil's `tzlocal()`, and a pytz zone without `localize`. The instant and the
-    offset are kept, but not the zone. Use `ZoneInfo`.
+    Examples are dateutil's `tzlocal()`, and a pytz zone without `localize`. The zone could not be
+    stored. Use `ZoneInfo`. A value that is already stored with only its offset stays readable.
     """
 
     AMBIGUOUS_JSON = (
-        "a JSON value matches both {} and {}, and is read as the first. Give each record a Literal "
-        "field with a value of its own, put str, dict or JSON last, or use separate parameters"
+        "a JSON value matches both {} and {}. Give each record a Literal field with a value of its "
+        "own, put str, dict or JSON last, or use separate parameters"
     )
     """A JSON argument matches two members of a union.
 
     Examples are two records with the same fields, a record that needs defaults before another that
-    matches, and `str` before `date` or an enum. The value is read as the first member; a strict
-    machine refuses it as a wrong argument. Give each record a `Literal` field, and put `str` last.
-    Python callers are not affected, because their calls name the member.
+    matches, and `str` before `date` or an enum. The value is refused as a wrong argument. Give each
+    record a `Literal` field, and put `str` last. Python callers are not affected, because their
+    calls name the member.
     """
 
     CRASHED_VALIDATOR = (
-        "a validator of {} raised {} when it ran again on an argument, so its remaining checks "
-        "were skipped. Let it accept its own result, and raise ValueError to refuse a value"
+        "a validator of {} raised {}. Let it accept its own result, and raise ValueError to refuse "
+        "a value"
     )
     """A validator of an argument crashes when it runs again before the call.
 
     For example, it splits `"a,b"` the first time, and gets the list the second time. Its remaining
-    checks are skipped. Let it accept its own result, and raise `ValueError` to refuse a value.
-
-    These errors count as such a crash, and all others refuse the call:
-
-    - A `TypeError` or `AttributeError` from Python or a library, in `__post_init__` or in a
-      pydantic validator whose mode is not `after`. In such a validator, a `LookupError` counts too.
-    - Any `TypeError`, `AttributeError` or `LookupError` of a frozen record whose values are all
-      immutable, because that record cannot have changed.
-    - In a `Node`, an in-memory instance or a local query, any error but `ValueError`,
-      `AssertionError`, `Rejected` or that of an attrs validator.
-
-    An attrs class without `__attrs_post_init__` converts nothing the second time, so its errors
-    always refuse the call.
+    checks have not run, so the argument is refused. Let it accept its own result, and raise
+    `ValueError` to refuse a value.
     """
 
-    UNSTORED_ATTRIBUTE = "{}. If it is a constant or a cache, mark it as a ClassVar"
-    """A class has a mutable attribute that is neither a field nor a `ClassVar`.
+    UNSTORED_ATTRIBUTE = (
+        "{}. If it is a constant or a cache, write its name in capitals, or mark it as a ClassVar"
+    )
+    """A class has a mutable attribute that is neither a field nor a constant.
 
     An example is `cache = {}` in the class or in a plain mixin. It is not stored, so its changes
-    are lost at a restart. Annotate it, or mark it as a `ClassVar`. Attributes are checked when the
-    class is defined, and the value of a `cached_property` when it is computed.
+    would be lost at a restart. Annotate it to make it a field. A name in capitals, a `ClassVar` and
+    a `cached_property` count as constants.
     """
 
     CRON_WITH_SECONDS = (
         "the cron expression {!r} has six fields, so its first field is the second, not the "
-        "minute; its next runs are {}. Write five fields, or use @every for seconds"
+        "minute; its next runs would be {}. Write five fields, or use @every for seconds"
     )
     """A cron expression has six fields.
 
-    Its first field is then the second, not the minute. Write five fields, or use `@every`.
+    Its first field would be the second, not the minute. Write five fields, or use `@every`.
     """
 
     HIDDEN_SCHEDULE = (
-        "the periodic command {call} never runs, because a decorator above @every or @cron hides "
-        "it. Write that decorator below @command"
+        "the periodic command {} would never run, because a decorator above @every or @cron "
+        "hides it. Write that decorator below @command"
     )
     """Another decorator is written above `@every` or `@cron`.
 
-    The class then has no such command, and its schedule never runs. Write that decorator below
-    `@command`. This is only a warning in a strict machine too.
+    The class would have no such command, and its schedule would never run. Write that decorator
+    below `@command`.
     """
 
     TASKS_OF_ONE_NAME = (
-        "several tasks of this module have the name {}, so the last one runs in place of all. "
+        "several tasks of this module have the name {}, so the last one would run in place of all. "
         "Define one task, and pass what differs as an argument"
     )
     """A factory makes several tasks of one name.
 
-    A stored task finds its function by name, so the last one runs in place of all. Define one task,
-    and pass what differs as an argument. This is only a warning in a strict machine too.
+    A stored task finds its function by name, so `after_commit` refuses all but the last one, and a
+    command cannot make another. Define one task, and pass what differs as an argument. A test's
+    fixture may define its task again for each test.
     """
 
     SHARED_DEFAULT = (
@@ -208,7 +197,7 @@ class WarningKind(Enum):
     )
     """Old code stores a record that equals one that it has read in the past.
 
-    Unless it is new, store the original. This is only a warning in a strict machine too.
+    Unless it is new, store the original. This is only a warning.
     """
 
     MAY_BE_RESENT = (
@@ -228,7 +217,7 @@ class WarningKind(Enum):
     """A command removes a record that has a newer field, and stores another without it.
 
     The value of that field is gone, which is right only if the records are unrelated. Otherwise,
-    move the stored record, and then change it. This is only a warning in a strict machine too.
+    move the stored record, and then change it. This is only a warning.
     """
 
     MAY_BE_DEFAULT = (
@@ -248,7 +237,7 @@ class WarningKind(Enum):
     """A command runs outside the service, with code that is not the deployed code.
 
     This happens when a script from an edited checkout sends a command on a shared log: the script's
-    code runs the command. A strict machine raises `CodeNotDeployed` instead. Run the script from
+    code would run the command. The call raises `CodeNotDeployed`. Run the script from
     the deployed code.
     """
 
@@ -258,85 +247,64 @@ class WarningKind(Enum):
     )
     """A command writes a value of a new unique index, whose deploy waits or has failed.
 
-    Nothing refuses a duplicate. A strict machine raises `DeployPending` instead. Deploy the index
+    Nothing could refuse a duplicate, so the call raises `DeployPending`. Deploy the index
     alone, before the code that relies on it.
     """
 
     def text(self, *details: str, function: Any = None) -> str:
-        """Return the warning's message, with `details` and the name of `function` filled in."""
+        """Return the message, with `details` and the name of `function` filled in."""
         return self.value.format(*details, call=getattr(function, "__qualname__", "this code"))
 
 
 class StrictError(TypeError):
-    """A machine with `strict=True` refuses code that would otherwise only get a warning."""
+    """Code is refused, because it may not do what its author means."""
 
 
 class Code(Protocol):
-    """The user's code that a warning is about."""
-
-    @property
-    def is_strict(self) -> bool:
-        """Whether the code's machine has `strict=True`, which turns warnings into errors."""
+    """The user's code that a refusal is about."""
 
     @property
     def function(self) -> Any:
-        """The command or query that the warning is about, or None.
-
-        For a warning about the definition of a machine's class, this is that class.
-        """
-
-
-class Definition(NamedTuple):
-    """The subject of a warning that is about the definition of a class, and not about a call."""
-
-    is_strict: bool
-    function: Any
+        """The command or query that the refusal is about, or None."""
 
 
 RUNNING: ContextVar[Any] = ContextVar("scope")
 """The `Scope` of the command or query that is running."""
-CALLED: ContextVar[Code] = ContextVar("called")
-"""The command or query whose arguments are being checked."""
-_UNKNOWN = Definition(False, None)
+_ONLY_LOGGED = WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST, WarningKind.UNFIT_EXTRA
+
+
+def refuse(kind: WarningKind, *details: str, line: str = "") -> None:
+    """Raise `StrictError`, unless the calls in a log of `machine NAME/1` are being replayed.
+
+    Args:
+        kind: what is refused.
+        *details: the names to fill into its message. They must hold no stored values, which would
+            leak into logs.
+        line: the file and line of the refused code, if the traceback does not show them.
+    """
+    if IS_REPLAYING.get():
+        return
+
+    function = getattr(RUNNING.get(None), "function", None)
+    text = kind.text(*details, function=function)
+    raise StrictError(f"{line}: {text}" if line else text)
 
 
 def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str = "") -> None:
-    """Log a warning once for each line of the user's code, or raise `StrictError` if strict.
-
-    The kinds `MAY_BE_MOVED` and `EQUALS_PAST` are only logged, in a strict machine too.
-
-    Args:
-        kind: which warning to give.
-        *details: the names to fill into its message. They must hold no stored values, which would
-            leak into logs.
-        code: what the warning is about. The default is the command or query whose arguments are
-            being checked, or else the one that is running.
-        line: the result of `user_line`, if the cause was noticed earlier.
-    """
-    code = code or CALLED.get(None) or RUNNING.get(_UNKNOWN)
-    function = code.function
+    """Refuse `code`, or log a warning once for each line if correct code can cause `kind` too."""
+    function = getattr(code or RUNNING.get(None), "function", None)
     text = kind.text(*details, function=function)
-    # Two kinds never raise, because correct code causes them too. Such code may evict one record to
-    # make room for another, or build a new record that equals an earlier one.
-    if code.is_strict and kind not in (WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST):
-        raise StrictError(f"{line and f'{line}: '}{refusal(text)}")
-    line = line or getattr(function, "defined_at", "") or user_line() or first_line(function)
+    if kind not in _ONLY_LOGGED and not IS_REPLAYING.get():
+        raise StrictError(f"{line}: {text}" if line else text)
+
+    line = line or user_line() or first_line(function)
     warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
-
-
-def is_strict() -> bool:
-    """Tell whether a command or query of a strict machine is running."""
-    return bool(RUNNING.get(_UNKNOWN).is_strict)
 
 
 def running_name() -> str:
     """Return the name of the outermost running command or query, to show in a warning."""
-    return getattr(RUNNING.get(_UNKNOWN).function, "__qualname__", "code outside of a command")
-
-
-def refusal(text: str) -> str:
-    """Return the error message of a strict machine, given the text of the warning."""
-    return f"{text} (refused because of strict=True)"
+    function = getattr(RUNNING.get(None), "function", None)
+    return getattr(function, "__qualname__", "code outside of a command")
 
 
 def user_line() -> str:

@@ -13,7 +13,6 @@ from typing import Any
 
 from dengine_sm._base.json_text import HTTP, dumps, loads
 from dengine_sm._rejected import fields_of
-from dengine_sm.application._code_warnings import CALLED
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word
 from dengine_sm.application._json.schema import json_schema
@@ -69,15 +68,12 @@ def read_arguments(
     Raise TypeError if an argument is wrong, or is missing and has no default.
     """
     given = {}
-    outer = CALLED.set(call)
     try:
         for name, type_ in zip(call.arguments, call.types, strict=True):
             if name in sent:
                 given[name] = read(type_, sent[name])
     except (TypeError, ValueError) as exc:
         raise TypeError(f"{name}: {exc}") from exc
-    finally:
-        CALLED.reset(outer)
     return [*given.values()] if len(given) == len(call.arguments) else [*call.bind((), given)]
 
 

@@ -1,4 +1,4 @@
-"""Suspect code runs with one warning that has the user's line, and a strict machine refuses it."""
+"""Code whose meaning is in doubt is refused, and similar code that is correct runs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,9 @@ import re
 from itertools import pairwise
 
 import pytest
-from support.applications import node_of, program
-from support.site import run, small_site
+from support.applications import node_of, program, replayed
 
 from dengine_sm import CommandFailed, Machine, Part, connect
-from dengine_sm.application import SchemaError
 from dengine_sm.application._code_warnings import WarningKind
 
 SHOP = """
@@ -34,7 +32,7 @@ class Open(pydantic.BaseModel, extra="allow"):
 class Keys(TypedDict, total=False):
     tags: list[str]
 
-class Shop(Machine, strict={is_strict}):
+class Shop(Machine):
     users: Table[int, User] = table(indexes=["name"])
     named: dict[str, User]
     orders: list[Order]
@@ -45,70 +43,77 @@ class Shop(Machine, strict={is_strict}):
     models: dict[int, Open]
     keys: dict[int, Keys]
     numbers: list[int] = []
+    keyed: list[Keys]
 
     def __init__(self):
         super().__init__()
         self.users[1], self.users[2] = User("ann"), User("bob")
-        self.numbers.append(1)
+        self.numbers += [1, 2]
 
     @query
     def sizes(self) -> tuple[int, int]:
         return len(self.users), len(self.numbers)
 
+    @query
+    def show(self, code: str) -> str:
+        return repr(eval(code))
+
     @command
     def go(self):
         {code}
 """
-STRICT = "class Site(Machine)", "class Site(Machine, strict=True)"
 
 
-def shop(code, *, is_strict):
-    return program(SHOP.format(code=code, is_strict=is_strict)).Shop
+def shop(code):
+    return program(SHOP.format(code=code)).Shop
 
 
-WARNINGS = {
+CHANGED = "and then changes it"
+REFUSED = {
     "self.users[3] = self.named['a'] = User()": "one User object in two places, in users and named",
     "self.owner = self.users[1]": "one User object in two places, in users and owner",
+    "self.users[3] = self.users[1]": "one User object in two places, in users.",
     "self.orders.append(Order(self.users[1]))": "one User object in two places",
-    "self.users[1].tags = self.users[2].tags = ['a']": "one list object in two places, in users.",
-    "self.users[3] = copy.copy(self.users[1])": "one list object",
-    "self.grid += [[0]] * 2": "one list object in two places, in grid.",
-    "self.pairs[1] = ([0],) * 2": "one list object",
-    "self.documents[1] = [{}] * 2": "one dict object",
-    "self.models[1] = Open(x=(x := [])); self.models[1].y = self.models[1].x": "one list object",
-    "self.models[1] = Open(); self.grid.append(self.models[1]._cache)": "in models and grid",
-    "self.keys[1] = {'tags': self.users[1].tags}": "one list object",
-    "[self.numbers.append(1) for one in self.numbers]": "a loop over the list numbers has not",
+    "self.named['a'] = user = User(); self.users.add(user)": "one User object in two places",
+    "user = User(); self.users.add(user); self.users.add(user)": "one User object in two places",
+    "self.keys[1] = keys = Keys(); self.keyed.append(keys)": "one dict object in two places",
+    "self.grid += [[0]] * 2; self.grid[0][0] = 1": f"in two places, in grid, {CHANGED}",
+    "self.pairs[1] = ([0],) * 2; self.pairs[1][0].clear()": CHANGED,
+    "self.owner = copy.copy(self.users[1]); self.owner.tags.append('a')": CHANGED,
+    "self.owner = copy.copy(self.users[1]); self.users[1].tags.append('a')": CHANGED,
+    "self.users[3] = copy.copy(self.users[1]); self.users[3].tags.append('a'); "
+    "self.users.index('name').find('').first()": CHANGED,
+    "[self.numbers.remove(number) for number in self.numbers]": "a loop over the list numbers",
     "one = self.users[1]; one.name = 7; self.users.index('name').find('').first(); one.name = ''": (
         "an index is read while a changed row has an invalid value"
     ),
 }
 
 
-@pytest.mark.parametrize("code", WARNINGS)
-@pytest.mark.filterwarnings("error")
-def test_a_warning_is_logged_once_with_the_users_line(code, caplog):
-    cls = shop(code, is_strict=False)
-    first = cls.go.function.__code__.co_firstlineno
-
-    for _ in range(2):
-        cls().go()
-
-    (message,) = caplog.messages
-    assert WARNINGS[code] in message
-    assert message.startswith(f"program.py:{first if 'two places' in message else first + 2}: ")
-
-
-@pytest.mark.parametrize("code", WARNINGS)
-async def test_a_strict_machine_refuses_a_warning_and_changes_nothing(code, tmp_path, caplog):
-    cls = shop(code, is_strict=True)
+@pytest.mark.parametrize("code", REFUSED)
+async def test_a_refused_command_changes_nothing(code, tmp_path, caplog):
+    cls = shop(code)
 
     async with node_of(cls, tmp_path) as node:
-        with pytest.raises(CommandFailed, match=f"{re.escape(WARNINGS[code])}.*strict=True"):
+        with pytest.raises(CommandFailed, match=re.escape(REFUSED[code])):
             await node.execute(cls.go)
 
-        assert await node.query(cls.sizes) == (2, 1)
+        assert await node.query(cls.sizes) == (2, 2)
     assert caplog.messages == ["the command go has crashed"]
+
+
+@pytest.mark.parametrize("code", REFUSED)
+def test_the_same_code_is_refused_outside_of_a_call(code):
+    machine = shop(code)()
+
+    with pytest.raises((TypeError, CommandFailed), match=re.escape(REFUSED[code])):
+        type(machine).go.function(machine)
+        machine.sizes()
+
+
+@pytest.mark.parametrize("code", REFUSED)
+def test_a_replay_refuses_nothing(code):
+    assert replayed(shop(code)().go) is None
 
 
 @pytest.mark.parametrize(
@@ -123,76 +128,76 @@ async def test_a_strict_machine_refuses_a_warning_and_changes_nothing(code, tmp_
         "self.grid += [[1], [2]]; self.grid.reverse(); self.grid.insert(0, self.grid.pop())",
         "self.models[1], self.models[2] = Open(), Open()",
         "self.documents[1] = self.documents[2] = 'text'",
+        "self.pairs[1] = ([0],) * 2",
+        "self.documents[1] = [{}] * 2",
+        "self.models[1] = Open(x=(x := [])); self.models[1].y = self.models[1].x",
+        "self.models[1] = Open(); self.grid.append(self.models[1]._cache)",
+        "self.keys[1] = {'tags': self.users[1].tags}",
     ],
 )
-def test_a_move_a_copy_and_an_immutable_value_are_no_warning(code):
-    machine = shop(code, is_strict=True)()
+def test_a_move_a_copy_and_a_shared_part_are_accepted(code):
+    machine = shop(code)()
 
     assert machine.go() is None
 
 
-def test_a_subclass_inherits_strict_or_sets_it():
-    lenient = shop("self.owner = self.users[1]", is_strict=False)
+@pytest.mark.parametrize(
+    ("code", "tags"),
+    [
+        ("self.users[1].tags = self.users[2].tags = ['a']", [["a"], ["a"]]),
+        ("self.users[2] = dataclasses.replace(self.users[1], name='eve')", [[], []]),
+        ("self.users[1].tags += 'a'; self.users[2] = copy.copy(self.users[1])", [["a"], ["a"]]),
+        ("self.users[2] = copy.copy(self.users[1]); self.users[2].name = 'eve'", [[], []]),
+        ("self.users[2] = copy.copy(self.users[1]); self.users[1].tags = ['a']", [["a"], []]),
+        ("self.users.add(self.users[1])", [[], [], []]),
+        ("self.users[self.users.add(self.users[1])].tags += 'a'", [[], [], ["a"]]),
+        ("user = self.users[1]; self.users.add(user); user.tags += 'a'", [["a"], [], []]),
+        ("user = self.users[1]; self.users.add(user); self.users.add(user)", [[]] * 4),
+        ("user = self.users.pop(2); self.users.add(user); user.tags += 'a'", [[], ["a"]]),
+    ],
+)
+async def test_each_row_stores_its_own_copy(code, tags, tmp_path):
+    cls = shop(code)
+    shown = "[user.tags for user in self.users.values()]"
 
-    class Strict(lenient): ...
+    async with node_of(cls, tmp_path) as node:
+        await node.execute(cls.go)
 
-    class Later(Strict, version=2): ...
-
-    for cls in Strict, Later:
-        assert cls.go.is_strict
-        with pytest.raises(TypeError, match="two places"):
-            cls().go()
-    assert lenient().go() is None
-    with pytest.raises(TypeError, match="expected True or False as strict"):
-        type(Machine)("Wrong", (Machine,), {}, strict="yes")
-
-
-def test_a_strict_machine_refuses_a_warning_of_its_first_state(tmp_path):
-    class Grid(Machine):
-        rows: list[list[int]]
-
-        def __init__(self):
-            super().__init__()
-            self.rows += [[0]] * 2
-
-    with pytest.raises(Exception, match="two places"), connect(Grid, tmp_path) as grid:
-        grid.open()
+        assert await node.query(cls.show, shown) == repr(tags)
 
 
-def test_a_strict_machine_refuses_the_unstored_attribute_of_a_part():
-    class Cached(Part):
-        known = {}  # noqa: RUF012
+def test_in_a_replay_an_added_row_is_its_original_until_the_call_ends():
+    machine = shop("self.users[self.users.add(self.users[1])].name = 'eve'")()
 
-    with pytest.raises(TypeError, match=r"declares no field 'known'.*strict=True"):
-        type(Machine)("Site", (Cached, Machine), {}, strict=True)
+    replayed(machine.go)
 
-
-def test_a_strict_machine_refuses_a_cron_expression_with_seconds():
-    source = """
-        from dengine_sm import cron
-        class Clock(Machine):
-            @cron("0 9 * * * *")
-            @command
-            def tick(self): ...
-    """
-    with pytest.raises(TypeError, match="has six fields"):
-        program(source)
+    assert [user.name for user in machine.users.values()] == ["eve", "bob", "eve"]
 
 
-@pytest.mark.slow
-@pytest.mark.every_python
-async def test_a_strict_machine_refuses_a_deploy_with_a_warning(tmp_path):
-    token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
-    await run(small_site(), tmp_path, "self.users.add(User('ann'))")
+def test_the_keyword_strict_can_only_be_true():
+    class Kept(Machine, strict=True): ...
 
-    with pytest.raises(SchemaError, match="share one value of its factory"):
-        await run(small_site(STRICT, User=token), tmp_path, "pass")
+    with pytest.raises(TypeError, match="every machine is strict: remove strict=False"):
 
-    await run(small_site(User=token), tmp_path, "pass")
-    assert await run(small_site(STRICT, User=token), tmp_path, "pass", "len(self.users)") == "1"
+        class Lenient(Machine, strict=False): ...
 
 
-def test_each_warning_has_a_description_for_the_manual():
+def test_the_first_state_is_refused_as_a_command_is(tmp_path):
+    source = SHOP.format(code="pass")
+    cls = program(source.replace("self.numbers += [1, 2]", "self.owner = self.users[1]")).Shop
+
+    with pytest.raises(Exception, match="two places"), connect(cls, tmp_path).serve():
+        pass
+
+
+def test_the_unstored_attribute_of_a_part_is_refused():
+    with pytest.raises(TypeError, match=r"declares no field 'known'.*in capitals"):
+
+        class Cached(Part):
+            known = {}  # noqa: RUF012
+
+
+def test_each_refusal_has_a_description_for_the_manual():
     body = ast.parse(inspect.getsource(WarningKind)).body[0].body
 
     described = [

@@ -29,7 +29,6 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application.failures import answer_of, error_of
 from dengine_sm.application.text import json_of
 from dengine_sm.client import BlockingClient, Client
@@ -270,6 +269,7 @@ async def doors(tmp_path):
         address = (await enter(NodeServer(node, listen="127.0.0.1:0"))).address
         client, session = await enter(Client(address)), await node.open_session()
         primary = await enter(connect_async(Doors, tmp_path / "primary"))
+        await primary.serve()
         remote = await enter(connect_async(Doors, address))
         blocking = connect(Doors, address)
         stack.push_async_callback(asyncio.to_thread, blocking.close)
@@ -404,15 +404,18 @@ async def test_text_is_validated_once(doors, kind):
 
 
 @pytest.mark.parametrize("kind", ["command", "query"])
-async def test_a_validator_that_crashes_on_its_own_result_refuses_nothing(doors, kind, caplog):
-    warn_once.cache_clear()
+async def test_a_validator_that_crashes_on_its_own_result_refuses_the_call(doors, kind):
     call, arguments = Doors.operations[f"{kind}_tag"], {"tagged": Tagged(tags="a,b")}
 
     observed = [await outcome_of(one, call, arguments) for one in doors[1][kind].values()]
-    observed += await outcomes_of_json(doors[0], kind, "tag", {"tagged": {"tags": "a,b"}})
+    by_web, *with_key, by_call = await outcomes_of_json(
+        doors[0], kind, "tag", {"tagged": {"tags": "a,b"}}
+    )
 
-    assert observed == [["a", "b"]] * len(observed)
-    assert caplog.text.count("a validator of Tagged raised AttributeError") == 1
+    crash = "a validator of Tagged raised AttributeError"
+    assert all(isinstance(error, TypeError) and crash in str(error) for error in observed)
+    assert all(crash in answer["message"] for answer in with_key)
+    assert by_web == by_call == ["a", "b"]  # JSON is validated only once
 
 
 @pytest.mark.parametrize("kind", ["command", "query"])
@@ -544,16 +547,12 @@ def test_a_field_may_be_an_argument():
     assert numbers.extend(numbers.items) == [1, 1]
 
 
-async def test_an_exception_of_ones_own_refuses_a_sent_call_and_warns_locally(doors, caplog):
-    warn_once.cache_clear()
+async def test_an_exception_of_ones_own_refuses_the_call_at_every_door(doors):
     call, arguments = Doors.operations["command_visit"], {"visits": [visit_on("Sunday")]}
 
     observed = {
         door: await outcome_of(one, call, arguments) for door, one in doors[1]["command"].items()
     }
 
-    assert {door for door, one in observed.items() if not isinstance(one, TypeError)} == {
-        "node",
-        "bare",
-    }
-    assert "raised ClosedError" in caplog.text
+    assert all(isinstance(error, TypeError) for error in observed.values())
+    assert all("raised ClosedError" in str(error) for error in observed.values())

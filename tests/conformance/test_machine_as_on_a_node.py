@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-from itertools import islice
 
 import pytest
 
@@ -95,10 +94,6 @@ class Poll(Machine):
         return count_low(self)
 
 
-class StrictPoll(Poll):
-    pass
-
-
 def count_low(poll):
     return len([*poll.votes.index("rank").range(None, 5).values()])
 
@@ -108,24 +103,14 @@ def loops_twice(poll):
     return sum(1 for _ in votes) == sum(1 for _ in votes)
 
 
-def test_an_invariant_loops_as_a_query_of_its_machine_does(history):
-    assert history(StrictPoll, loops_twice) == []
-    assert "a second loop over one values()" in history(Poll, loops_twice)[-1]
+def test_an_invariant_reads_as_a_query_of_its_machine_does(history):
+    assert history(Poll, loops_twice) == []
+    assert history(Poll, lambda poll: count_low(poll) == poll.count_low() == 0) == []
 
 
-def test_a_warning_is_an_error_only_in_a_query_that_an_invariant_calls(history):
-    assert history(StrictPoll, lambda poll: count_low(poll) >= 0) == []
-    assert history(StrictPoll, lambda poll: poll.count_low() >= 0) == ["begin()"]
-
-
-def test_invariants_of_earlier_releases_still_hold(history):
-    def continues_a_loop(poll):
-        votes = poll.votes.index("rank").find(None).values()
-        return len([*islice(votes, 1), *votes]) == len(poll.votes)
-
+def test_an_invariant_calls_another_instance_as_a_test_does(history):
     def calls_another_instance(poll):
-        StrictPoll().demote(vote := Vote(1))
+        Poll().demote(vote := Vote(1))
         return vote.rank == 1
 
-    assert history(StrictPoll, continues_a_loop) == []
-    assert history(StrictPoll, calls_another_instance) == []
+    assert history(Poll, calls_another_instance) == []

@@ -7,6 +7,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from datetime import timedelta
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
@@ -19,6 +20,7 @@ from typing import Any
 import attrs
 
 from dengine_sm import Machine, Node, NodeBuilder, NodeConfig, Rejected, Timer, command, query
+from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.config import NodeSection, StateMachineSection
 
 MINUTE = timedelta(minutes=1)
@@ -87,6 +89,13 @@ def program(*sources: str) -> Any:
     text = "\n".join([IMPORTS, *map(dedent, sources)])
     exec(compile(text, "program.py", "exec", dont_inherit=True), vars(module))
     return module
+
+
+def replayed(function: Any) -> Any:
+    """Call a function by the rules of the logged calls of `machine NAME/1`."""
+    context = copy_context()
+    context.run(IS_REPLAYING.set, True)
+    return context.run(function)
 
 
 @contextmanager

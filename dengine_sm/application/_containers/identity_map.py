@@ -18,7 +18,7 @@ from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._code_warnings import WarningKind, running_name, warn
+from dengine_sm.application._code_warnings import WarningKind, refuse, running_name
 from dengine_sm.application._containers import aliases
 from dengine_sm.application._containers.change_detection import Watch
 from dengine_sm.application._containers.containers import (
@@ -60,10 +60,10 @@ class Tracked:
     """A mutable value that a call has read or stored, and what is needed to save changes to it.
 
     `row` is the value's stored form, and `save(place, value)` writes the value back to its
-    container.
+    container. `is_assigned` says that the call has stored the value, and not only read it.
     """
 
-    __slots__ = ("column", "contents", "row", "save", "value")
+    __slots__ = ("column", "contents", "first_row", "is_assigned", "row", "save", "value")
 
     def __init__(
         self,
@@ -72,9 +72,14 @@ class Tracked:
         column: Column,
         save: Callable[[Any, Any], object],
         contents: Any = None,
+        *,
+        is_assigned: bool = False,
     ) -> None:
         self.value = value
         self.row = row
+        self.first_row = row
+        """The stored form that the value had when the call read or assigned it."""
+        self.is_assigned = is_assigned
         self.column = column
         self.save = save
         self.contents = contents or (column.contents.take(value) if column.contents else None)
@@ -83,6 +88,12 @@ class Tracked:
         Comparing them with the present ones finds a change without encoding the value. This is None
         if that comparison could miss a change.
         """
+
+    def saved_as(self, row: bytes) -> Tracked:
+        """Return what tracks the value after its changes have been saved as `row`."""
+        saved = Tracked(self.value, row, self.column, self.save, is_assigned=self.is_assigned)
+        saved.first_row = self.first_row
+        return saved
 
     def has_changed(self) -> bool:
         """Tell whether the value has changed since it was decoded from its row.
@@ -144,6 +155,8 @@ class IdentityMap:
 
         When the list is full, the values that the query no longer uses are dropped to save memory.
         """
+        self.read_from: dict[int, Slot] = {}
+        """The slot of each value that the command has read from a table, by the value's `id`."""
         self.checks: list[Callable[[], None]] = []
         """The checks of unique indexes, which run when the outermost call ends."""
         self.queries = 0
@@ -211,6 +224,14 @@ class IdentityMap:
         self._note(slot)
         self._held[slot] = tracked
         self._has_stored = True
+
+    def is_row(self, field: bytes, value: object) -> bool:
+        """Tell whether the command has read `value` from a table, which still has it there."""
+        slot = self.read_from.get(id(value))
+        if slot is None or slot[0] != field:
+            return False
+        tracked = self._held.get(slot)
+        return tracked is not None and tracked.value is value
 
     def take(self, slot: Slot) -> Tracked | None:
         """Stop tracking the value at `slot`; return its `Tracked`, or None if there was none."""
@@ -300,10 +321,10 @@ class IdentityMap:
             if has_changed := tracked.has_changed():
                 row = tracked.column.pack(tracked.value)
                 tracked.save(place, tracked.value)
-                tracked = Tracked(tracked.value, row, tracked.column, tracked.save)
+                tracked = tracked.saved_as(row)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # the value may be valid by the end of the command
-            warn(WarningKind.INVALID_ROW)
+            refuse(WarningKind.INVALID_ROW)
             return False
 
         # An index that is inherited from an earlier version has no types. Its paths have only the
@@ -328,6 +349,7 @@ class IdentityMap:
         """
         held, self._held = self._held, {}
         self._indexed = {}
+        self.read_from = {}
         self.recent = [] if for_query else None
         self._comparisons = 0
         try:
@@ -400,6 +422,7 @@ class IdentityMap:
             self._held = {}
             self._calls = []
             self._indexed = {}
+            self.read_from = {}
             self.checks = []
             self.recent = None
             return
@@ -485,7 +508,8 @@ class TrackingDict(_Tracking, StateDict[K, V]):
     def __setitem__(self, key: K, value: V) -> None:
         super().__setitem__(key, value)
         item, row = self._item(key)
-        tracked = Tracked(value, self._present(row)[8:], self._values, self._save)
+        packed = self._present(row)[8:]
+        tracked = Tracked(value, packed, self._values, self._save, is_assigned=True)
         self.identity_map.put((self._key, item), tracked)
 
     def __delitem__(self, key: K) -> None:
@@ -495,10 +519,7 @@ class TrackingDict(_Tracking, StateDict[K, V]):
 
 
 class TrackingList(_Tracking, StateList[V]):
-    """A list of mutable values.
-
-    A loop sees the changes that are made to the list while the loop runs, as in Python.
-    """
+    """A list of mutable values."""
 
     __slots__ = ("identity_map",)
 
@@ -523,9 +544,12 @@ class TrackingList(_Tracking, StateList[V]):
 
     def __iter__(self) -> Iterator[V]:
         index = 0
-        while index < len(self):
+        removals = self._removals
+        while index < (length := len(self)):
             yield self[index]
             index += 1
+            if self._removals != removals:
+                self._refuse_going_on(index, length)
 
     def _splice(self, start: int, stop: int, new: list[bytes], also: Changes | None = None) -> None:
         """Replace a range of items, and move the tracked values of the items that shift."""
@@ -564,9 +588,8 @@ class TrackingList(_Tracking, StateList[V]):
         for position, (item, row) in enumerate(
             zip(values, rows, strict=True), self._header()[1] + start
         ):
-            self.identity_map.put(
-                (self._key, position), Tracked(item, row, self._values, self._save)
-            )
+            tracked = Tracked(item, row, self._values, self._save, is_assigned=True)
+            self.identity_map.put((self._key, position), tracked)
 
     def __delitem__(self, place: Any) -> None:
         if isinstance(place, slice) and place.step not in (None, 1):

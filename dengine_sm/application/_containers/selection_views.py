@@ -5,11 +5,9 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Iterable, Iterator, Set
 from copy import deepcopy
-from enum import Enum, auto
 from itertools import islice
 from typing import Any, ClassVar, Generic, TypeVar, overload
 
-from dengine_sm.application._code_warnings import WarningKind, is_strict, warn
 from dengine_sm.application._containers.containers import COPIES, StateList
 from dengine_sm.application._containers.table_reader import (
     ITEMS,
@@ -20,6 +18,7 @@ from dengine_sm.application._containers.table_reader import (
     Reader,
 )
 from dengine_sm.application._types.coercion import Selected, SelectedPairs
+from dengine_sm.application._types.misfits import IS_REPLAYING
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -52,7 +51,7 @@ class Rows:
         reverse = bool(selection._reverse) != is_backwards
         if offset:
             spans = selection._skip(reader, spans, offset, reverse)[1]
-        return reader.read([selection._entries(reader, spans, reverse)], self._form)
+        return reader.read([reader.entries(spans, reverse)], self._form)
 
     def _count(self) -> int:
         selection, reader = self._source()
@@ -75,7 +74,7 @@ class Rows:
 
     def __bool__(self) -> bool:
         selection, reader = self._source()
-        entries = selection._entries(reader, selection._spans, selection._reverse)
+        entries = reader.entries(selection._spans, selection._reverse)
         return any(reader.read([entries], PACKED))
 
     def __reversed__(self) -> Iterator[Any]:
@@ -99,38 +98,30 @@ class Rows:
         return f"{type(self).__name__}([{', '.join(rows)}])"
 
 
-class _Use(Enum):
-    """How a view such as `selection.keys()` has been used so far.
-
-    This decides whether the next loop over the view starts at the first row, as over a list, or
-    continues where the last loop stopped, as over an iterator.
-    """
-
-    NOT_YET = auto()
-    LOOP = auto()
-    COLLECTION = auto()
-    ITERATOR = auto()
-
-
-_NOT_YET, _LOOP, _COLLECTION, _ITERATOR = _Use
-
-
 class _View(Rows, Generic[T]):
     """A view of the rows that were selected when it was made, without those deleted since.
 
-    By default, a second loop over a view continues where the first one stopped. Programs for
-    earlier releases rely on that: they call `islice(view, 100)` until it yields nothing. Each loop
-    starts at the first row only in a view of items, in a strict machine, or after `list` or
-    `sorted` has asked for the view's length.
+    Each loop starts at the first row, until `next` or `close` makes the view an iterator.
     """
 
-    __slots__ = ("_is_of_call", "_loop", "_reader", "_selection", "_use", "_waiting")
-    _first_use: ClassVar[_Use] = _NOT_YET
+    __slots__ = (
+        "_is_iterator",
+        "_is_of_call",
+        "_loop",
+        "_reader",
+        "_resumes",
+        "_selection",
+        "_waiting",
+    )
 
     def __init__(self, selection: Any, reader: Reader) -> None:
         self._selection = selection
         self._reader = reader
-        self._use = self._first_use
+        self._is_iterator = False
+        self._resumes = self._form is not ITEMS and IS_REPLAYING.get()
+        """Whether a second loop continues the first, as in a log of `machine NAME/1`. That ends if
+        `len` is called before a row is read.
+        """
         self._is_of_call: bool = reader._table._rows.has_savepoint
         self._loop: Any = None
         """The generator of the latest loop over this view."""
@@ -150,31 +141,24 @@ class _View(Rows, Generic[T]):
         return self._is_of_call and self._reader.may_be_torn()
 
     def __iter__(self) -> Iterator[T]:
-        use = self._use
-        if use is _LOOP and is_strict():
-            self._use = use = _COLLECTION
+        if self._resumes and self._loop is not None:
+            self._is_iterator = True
 
-        if use is _NOT_YET or use is _COLLECTION:
+        if not self._is_iterator:
             selection = self._selection
             reader = self._reader
-            entries = selection._entries(reader, selection._spans, selection._reverse)
-            self._waiting = waiting = [entries]
+            self._waiting = waiting = [reader.entries(selection._spans, selection._reverse)]
             self._loop = reader.read(waiting, self._form)
-            if use is _NOT_YET:
-                self._use = _LOOP
-        elif use is _LOOP:
-            warn(WarningKind.SECOND_LOOP, self._form)
-            self._use = _ITERATOR
 
         loop: Iterator[T] = self._loop
         return loop
 
     def __len__(self) -> int:
         waiting = self._waiting
-        if self._use is _NOT_YET or (waiting and self._use is _LOOP):
-            self._use = _COLLECTION
+        if waiting or self._loop is None:
+            self._resumes = False
         if waiting and not self._reader.may_lack_rows():
-            count: int = self._selection._count_ahead(self._reader, waiting)
+            count: int = self._selection._count_ahead(waiting)
             return count
         return self._count()
 
@@ -208,17 +192,17 @@ class _Iterator(_View[T]):
     __slots__ = ()
 
     def __next__(self) -> T:
-        if self._use is not _ITERATOR:
+        if not self._is_iterator:
             if self._loop is None:
                 iter(self)
-            self._use = _ITERATOR
+            self._is_iterator = True
         row: T = next(self._loop)
         return row
 
     def close(self) -> None:
         """Skip the remaining rows, as a generator does."""
         self._loop = iter(())
-        self._use = _ITERATOR
+        self._is_iterator = True
 
     def _rest(self) -> Selected:
         """Return a list of the rows that are left, without using up the view.
@@ -226,7 +210,7 @@ class _Iterator(_View[T]):
         If the view has been used as an iterator, as with `next`, these are the rows not yet taken.
         Otherwise they are all rows, even if a loop has gone through them.
         """
-        if self._use is not _ITERATOR:
+        if not self._is_iterator:
             return self._copy()
         if self._has_outlived_call():
             raise TypeError("expected a list of the remaining rows, since the call has ended")
@@ -298,7 +282,6 @@ class SelectedItems(_SetLike[tuple[K, V]]):
 
     __slots__ = ()
     _form = ITEMS
-    _first_use = _COLLECTION
 
     def __contains__(self, item: object) -> bool:
         is_pair = isinstance(item, tuple) and len(item) == 2

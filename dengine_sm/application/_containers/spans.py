@@ -37,7 +37,16 @@ def span_of(prefix: bytes) -> tuple[bytes, bytes]:
     return prefix, prefix[:-1] + _AFTER_NONE
 
 
-def undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...]:
+def decided_spans(low: bytes, high: bytes, is_compound: bool) -> Spans:
+    """Return the intervals of the index entries in `[low, high)`, without the undecided ones."""
+    spans: Spans = ((low, high),)
+    for prefix in _undecided_in(low, high, is_compound):
+        start, stop = span_of(prefix)
+        spans = [*clipped(spans, b"", start), *clipped(spans, stop, END)]
+    return spans
+
+
+def _undecided_in(low: bytes, high: bytes, is_compound: bool) -> tuple[bytes, ...]:
     """Return the prefixes of the entries that are in `[low, high)` only because None sorts first.
 
     For these entries, SQL would compare a NULL with a part of a bound.

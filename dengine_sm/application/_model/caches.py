@@ -77,14 +77,7 @@ def _reads_later(value: Any, attributes: Sequence[dict[str, Any]]) -> bool:
 
 
 class ObservedProperty(cached_property[Any]):
-    """A `cached_property` of a machine that caches only values computed without reading state.
-
-    Before a value is cached, `check` is called with the machine and the value.
-    """
-
-    def __init__(self, function: Callable[[Any], Any], check: Callable[[Any, Any], None]) -> None:
-        super().__init__(function)
-        self._check = check
+    """A `cached_property` of a machine that caches only values computed without reading state."""
 
     def __get__(self, machine: Any, owner: Any = None) -> Any:
         if machine is None:
@@ -92,7 +85,6 @@ class ObservedProperty(cached_property[Any]):
         value, has_read = _observed(partial(self.func, machine), [machine])
         vars(machine).pop(self.attrname, None)  # a mixin's property may have stored its value
         if not has_read:
-            self._check(machine, value)
             vars(machine)[self.attrname] = value
         return value
 

@@ -64,7 +64,6 @@ class Defined(Protocol):
     converters: ClassVar[Mapping[str, Callable[[Any], Any]]]
     __dropped__: ClassVar[frozenset[str]]
     __migration_methods__: ClassVar[tuple[Migration, ...]]
-    __is_strict__: ClassVar[bool]
     __key_retention_ms__: ClassVar[int]
     __parts__: ClassVar[frozenset[str]]
 

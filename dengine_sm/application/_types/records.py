@@ -13,6 +13,8 @@ from typing import Any, get_args, get_origin
 
 import attrs
 
+from dengine_sm._rejected import Rejected
+from dengine_sm.application._code_warnings import StrictError, WarningKind, refuse
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.hints import hints_of, unqualified
 from dengine_sm.application._types.pydantic_rules import is_pydantic
@@ -20,7 +22,7 @@ from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
 _TEXT = str, bytes, UserString
-_Excuse = Callable[[Any, Exception], None]
+_REFUSALS = ValueError, AssertionError, Rejected, StrictError
 
 
 def has_fields(cls: type) -> bool:
@@ -194,24 +196,25 @@ def derive_attributes(record: Any, values: Mapping[str, Any]) -> None:
         object.__setattr__(record, name, value)
 
 
-def validate(value: Any, excuse: _Excuse | None = None) -> None:
+def validate(value: Any) -> None:
     """Run the validators of all records in a value that a client has sent, without changing it.
 
-    Without `excuse`, the first error is raised. Otherwise `excuse` is called with each record that
-    fails, and its error. If `excuse` returns instead of raising, the validation goes on.
+    The first error is raised. A validator may convert its input, and then crash on its own result,
+    so a crash becomes a `StrictError` with advice.
     """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
         try:
-            validator(value, excuse)
+            validator(value)
         except Exception as exc:
-            if excuse is None:
-                raise
-            excuse(value, exc)
+            if not isinstance(exc, _REFUSALS) and not isinstance(exc.__cause__, _REFUSALS):
+                error = f"{type(exc).__name__}: {exc}"
+                refuse(WarningKind.CRASHED_VALIDATOR, cls.__qualname__, error)
+            raise
 
 
 @lru_cache(1024)
-def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
+def _validator_of(cls: type) -> Callable[[Any], None] | None:
     if issubclass(cls, Enum):
         return None
     if has_fields(cls):
@@ -225,12 +228,12 @@ def _validator_of(cls: type) -> Callable[[Any, _Excuse | None], None] | None:
     return partial(_validate_model, fields)
 
 
-def _validate_items(items: Any, excuse: _Excuse | None) -> None:
+def _validate_items(items: Any) -> None:
     for item in items.items() if isinstance(items, dict | Mapping) else items:
-        validate(item, excuse)
+        validate(item)
 
 
-def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
+def _record_validator(cls: type) -> Callable[[Any], None]:
     fields = _fields(cls)
     names = [field.name for field in fields]
     has_converter = any(getattr(field, "converter", None) for field in fields)
@@ -243,10 +246,10 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
     may_change = post_init_of(cls) or hasattr(cls, "__pydantic_fields__")
     is_of_pydantic = is_pydantic(cls)
 
-    def validate_record(record: Any, excuse: _Excuse | None) -> None:
+    def validate_record(record: Any) -> None:
         values = {name: getattr(record, name) for name in names}
         if not _LEAVES.issuperset(map(type, values.values())):
-            _validate_items(values.values(), excuse)
+            _validate_items(values.values())
 
         if has_converter:
             # Only run the validators. The constructor would run the converters again, and a
@@ -262,7 +265,7 @@ def _record_validator(cls: type) -> Callable[[Any, _Excuse | None], None]:
     return validate_record
 
 
-def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None) -> None:
+def _validate_model(fields: Set[str] | None, model: Any) -> None:
     attributes = model.__dict__
     is_complete = attributes.keys() == fields == model.__pydantic_fields_set__
     if is_complete and _LEAVES.issuperset(map(type, attributes.values())):
@@ -272,7 +275,7 @@ def _validate_model(fields: Set[str] | None, model: Any, excuse: _Excuse | None)
 
     given = pydantic_support.attributes_of(model)
     if not _LEAVES.issuperset(map(type, given.values())):
-        _validate_items(given.values(), excuse)
+        _validate_items(given.values())
         given = _copied(given)
     pydantic_support.validate_again(model, given)
 

@@ -296,16 +296,6 @@ def test_a_loop_over_items_sees_present_values() -> None:
     assert held == {0: 1, 1: 2, 2: 4, 3: 8}
 
 
-def test_a_loop_sees_the_items_that_a_list_had_before_the_command() -> None:
-    machine = holder(list[int])
-    machine.held.extend([1, 2, 3])
-    machine.__scope__.commit()
-
-    as_command(machine, lambda: [machine.held.remove(one) for one in machine.held])
-
-    assert machine.held == []
-
-
 # Equal keys
 
 

@@ -294,7 +294,7 @@ def test_only_a_command_that_holds_many_rows_gets_a_warning(caplog, holds_rows):
     assert warnings == ["Dinner.seat_all takes quadratic time"] * holds_rows
 
 
-def test_a_lookup_sees_a_row_again_once_it_is_valid(caplog):
+def test_a_lookup_sees_a_row_again_once_it_is_valid():
     dinner = Dinner()
     dinner.invite(1)
     with pytest.raises(LookupError):
@@ -302,8 +302,8 @@ def test_a_lookup_sees_a_row_again_once_it_is_valid(caplog):
     guest, found = dinner.guests[1], dinner.guests.index("group").find(5)
 
     guest.group, guest.tags = 5, None
-    assert not found
-    assert "a changed row has an invalid value" in caplog.text
+    with pytest.raises(TypeError, match="a changed row has an invalid value"):
+        found.first()
     guest.tags = []
     assert found
 

@@ -12,12 +12,10 @@ from typing import Any, NamedTuple, NotRequired, TypedDict
 
 import pydantic
 import pytest
-from support.applications import node_of
+from support.applications import node_of, replayed
 from support.effort import EFFORT
 
 from dengine_sm import CommandFailed, Machine, Rejected, Table, command, query, table
-from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._code_warnings import StrictError
 from dengine_sm.application._containers import btree
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.application._runtime.read_set import Recording
@@ -33,9 +31,6 @@ class Shop(Machine):
     orders: Table[int, Order] = table(indexes=["show", ("show", "seat")])
     pairs: Table[tuple[int | None, int | None], int]
     copied: list[int]
-
-
-class Lenient(Shop, strict=False): ...
 
 
 def shop_of(count, cls=Shop):
@@ -55,11 +50,6 @@ def loop(rows):
 
 def odd(shop):
     return shop.orders.index("show").find(1)
-
-
-@pytest.fixture(autouse=True)
-def _warn_again():
-    warn_once.cache_clear()
 
 
 def test_a_selection_is_a_dict_by_key_and_a_list_by_slice():
@@ -123,12 +113,13 @@ RELEASED = {
 
 @pytest.mark.parametrize("count", [2, 6, 7])
 @pytest.mark.parametrize("name", RELEASED)
-def test_a_view_continues_as_a_generator_does(name, count, caplog):
-    use, is_warning = RELEASED[name]
-    shop = shop_of(count, Lenient)
+def test_a_view_continues_after_next_or_iter_and_in_a_replay(name, count):
+    use, needs_replay = RELEASED[name]
+    selection = shop_of(count).orders.range()
+    expected = use(key for key in range(count))
 
-    assert use(shop.orders.range().keys()) == use(one for one in range(count))
-    assert caplog.text.count("a second loop over one keys()") == is_warning
+    assert replayed(lambda: use(selection.keys())) == expected
+    assert needs_replay or use(selection.keys()) == expected
 
 
 def test_what_compares_by_its_rows_has_no_hash():
@@ -160,7 +151,7 @@ def test_a_query_returns_a_slice():
     assert pages.first() == ([(1, "a")], {2: "b"})
 
 
-def test_in_a_strict_machine_each_loop_starts_again():
+def test_each_loop_starts_again_in_a_call_and_outside():
     shop = shop_of(8)
 
     def use():
@@ -170,6 +161,7 @@ def test_in_a_strict_machine_each_loop_starts_again():
         assert batches(iter(odd(shop).keys())) == [[1, 3, 5], [7]]
 
     in_command(shop, use)
+    use()
 
 
 def test_a_view_outlives_an_inner_command_that_is_rolled_back():
@@ -193,14 +185,16 @@ def test_a_view_outlives_an_inner_command_that_is_rolled_back():
 
 
 @pytest.mark.parametrize("first", [len, list, sorted, lambda view: [*view]])
-def test_a_view_that_was_measured_starts_each_loop_again(first, caplog):
-    keys = odd(shop_of(8)).keys()
+def test_a_view_that_was_measured_starts_each_loop_again_even_in_a_replay(first):
+    selection = odd(shop_of(8))
 
-    assert (7 in keys, 1 in keys, keys[-1], bool(keys)) == (True, True, 7, True)
-    first(keys)
+    def pairs():
+        keys = selection.keys()
+        assert (7 in keys, 1 in keys, keys[-1], bool(keys)) == (True, True, 7, True)
+        first(keys)
+        return [(a, b) for a in keys for b in keys]
 
-    assert [(a, b) for a in keys for b in keys] == [*product([1, 3, 5, 7], repeat=2)]
-    assert caplog.text == ""
+    assert pairs() == replayed(pairs) == [*product([1, 3, 5, 7], repeat=2)]
 
 
 def test_a_view_has_the_rows_from_when_it_was_made_that_are_left():
@@ -415,9 +409,11 @@ def test_ranges_select_what_sqlite_does(seed, monkeypatch):
         db.executemany(
             "INSERT INTO orders VALUES (?, ?, ?)", [(*p, n) for n, p in enumerate(pairs)]
         )
-        for start, stop, include_none in product(bounds, bounds, [False, True]):
+        for start, stop, include_none in product(bounds, bounds, [None, False, True]):
             options = {"include_none": include_none, "reverse": random.random() < 0.5}
-            where = condition(["show", "seat"], start, stop, include_none)
+            is_open = start is None and stop is None
+            keeps_none = is_open if include_none is None else include_none
+            where = condition(["show", "seat"], start, stop, keeps_none)
             both, one = (
                 [row[0] for row in db.execute(f"SELECT id FROM orders WHERE {where} ORDER BY {by}")]
                 for by in ("show, seat", "show, id")
@@ -458,19 +454,18 @@ USES = {
         (Order(1), lambda orders: orders.index("show", "seat").range((1,), (1, 20))),
     ],
 )
-def test_a_range_that_meets_none_is_a_warning(order, select, use, caplog):
-    strict, lenient = shop_of(4), shop_of(4, Lenient)
-    in_command(strict, lambda: USES[use](select(strict.orders)))
-    strict.orders[0] = lenient.orders[0] = order
+def test_a_range_leaves_out_a_row_with_none_except_in_a_replay(order, select, use):
+    shop, without = shop_of(4), shop_of(4)
+    shop.orders[0] = order
+    del without.orders[0]
+    expected = USES[use](select(without.orders))
 
-    with pytest.raises(StrictError, match="this range of the index 'show"):
-        in_command(strict, lambda: USES[use](select(strict.orders)))
-    assert caplog.text == ""
-    assert select(lenient.orders).first() == (0, order)
-    assert "include_none=False" in caplog.text
+    assert USES[use](select(shop.orders)) == expected
+    assert in_command(shop, lambda: USES[use](select(shop.orders))) == expected
+    assert replayed(lambda: select(shop.orders).first()) == (0, order)
 
 
-def test_a_range_that_meets_no_none_is_no_warning(caplog):
+def test_a_range_keeps_a_none_that_no_bound_is_compared_with():
     shop = shop_of(4)
     shop.orders.update({4: Order(None), 5: Order(1)})
     one, both = shop.orders.index("show"), shop.orders.index("show", "seat")
@@ -478,7 +473,6 @@ def test_a_range_that_meets_no_none_is_no_warning(caplog):
 
     assert [len([*rows]) for rows in selections] == [6, 3, 1, 3, 3]
     assert one.range(None, 5, reverse=True).first()[0] == 5
-    assert caplog.text == ""
 
 
 class Keys(TypedDict):
@@ -510,11 +504,11 @@ class Outer:
         (dict[str, Place], "n", {"n": Place(None)}, (5,)),
     ],
 )
-def test_a_missing_field_counts_as_none(annotation, index, value, stop, caplog):
+def test_a_missing_field_counts_as_none(annotation, index, value, stop):
     body = {"__annotations__": {"rows": Table[int, annotation]}, "rows": table(indexes=[index])}
     rows = type(Machine)("Sample", (Machine,), body)().rows
     rows[1] = value
 
     assert not rows.index(index).range(None, stop, include_none=False)
-    assert rows.index(index).range(None, stop)
-    assert "includes rows with None" in caplog.text
+    assert not rows.index(index).range(None, stop)
+    assert rows.index(index).range(None, stop, include_none=True)

@@ -1,8 +1,10 @@
-"""JSON that fits two members of a union is read right where that is known, or is a warning."""
+"""JSON that fits two members of a union is read right where that is known, or is refused."""
 
 import dataclasses
 import json
+import re
 from collections import Counter
+from contextlib import suppress
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum, StrEnum
@@ -18,7 +20,7 @@ from support.cli import cli_async
 from typing_extensions import TypedDict
 
 from dengine_sm import Machine, command, query
-from dengine_sm._base.log_once import warn_once
+from dengine_sm.application._code_warnings import StrictError
 from dengine_sm.application.text import from_json, json_of, parse_arguments
 from dengine_sm.application.values import type_of
 from dengine_sm.server import NodeServer
@@ -59,11 +61,6 @@ class Positive:
     def __post_init__(self):
         if self.amount < 0:
             raise ValueError("expected no debt")
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 def read(hint, sent):
@@ -108,60 +105,53 @@ def read(hint, sent):
     ],
     ids=str,
 )
-def test_one_meaning_is_no_warning(hint, sent, expected, caplog):
+def test_one_meaning_is_accepted(hint, sent, expected, caplog):
     assert repr(read(hint, sent)) == repr(expected)
     assert not caplog.records
 
 
 @pytest.mark.parametrize(
-    ("hint", "sent", "expected", "members"),
+    ("hint", "sent", "members"),
     [
-        (Deposit | Withdrawal, {"amount": 1}, Deposit(1), "Deposit and Withdrawal"),
-        (Gift | Fee, {"amount": 1}, Gift(1), "Gift and Fee"),
-        (Gift | Deposit, {"amount": 1}, Gift(1), "Gift and Deposit"),
-        (Gift | Fee | Deposit | None, {"amount": 1}, Gift(1), "Gift and Fee"),
-        (Box | Bag, {"item": {"amount": 1}}, Box(Gift(1)), "Box and Bag"),
-        (In | Out, {"amount": 1}, In(1), "In and Out"),
-        (Ratio | Deposit, {"amount": 1}, Ratio(1.0), "Ratio and Deposit"),
-        (Hidden | Paid, {"amount": 1}, Hidden(amount=1), "Hidden and Paid"),
-        (Deposit | Amount, {"amount": 1}, Deposit(1), "Deposit and Amount"),
-        (dict[str, int] | Deposit, {"amount": 1}, {"amount": 1}, "dict[str, int] and Deposit"),
-        (str | date, "2030-01-31", "2030-01-31", "str and date"),
-        (str | Color, "orange", "orange", "str and Color"),
-        (Color | Fruit, "orange", Color.orange, "Color and Fruit"),
-        (set[int] | list[int], [1, 1], {1}, "set[int] and list[int]"),
-        (dict[str | int, int], {"1": 1}, {"1": 1}, "str and int"),
-        (dict[Gift | Fee, int], {'{"amount": 1}': 2}, {Gift(1): 2}, "Gift and Fee"),
-        (Paid | Owed, {"amount": "1"}, Paid(amount=1), "Paid and Owed"),
-        (Paid | Owed, {"amount": 1, "ignored": 1}, Paid(amount=1), "Paid and Owed"),
-        (Root, {"amount": "1"}, Root(Paid(amount=1)), "Paid and Owed"),
-        (Entry, {"event": {"amount": 1}}, Entry(event=Paid(amount=1)), "Paid and Owed"),
-        (
-            list[Entry],
-            [{"event": {"amount": 1}, "number": "0"}],
-            [Entry(event=Paid(amount=1))],
-            "Paid and Owed",
-        ),
+        (Deposit | Withdrawal, {"amount": 1}, "Deposit and Withdrawal"),
+        (Gift | Fee, {"amount": 1}, "Gift and Fee"),
+        (Gift | Deposit, {"amount": 1}, "Gift and Deposit"),
+        (Gift | Fee | Deposit | None, {"amount": 1}, "Gift and Fee"),
+        (Box | Bag, {"item": {"amount": 1}}, "Box and Bag"),
+        (In | Out, {"amount": 1}, "In and Out"),
+        (Ratio | Deposit, {"amount": 1}, "Ratio and Deposit"),
+        (Hidden | Paid, {"amount": 1}, "Hidden and Paid"),
+        (Deposit | Amount, {"amount": 1}, "Deposit and Amount"),
+        (dict[str, int] | Deposit, {"amount": 1}, "dict[str, int] and Deposit"),
+        (str | date, "2030-01-31", "str and date"),
+        (str | Color, "orange", "str and Color"),
+        (Color | Fruit, "orange", "Color and Fruit"),
+        (set[int] | list[int], [1, 1], "set[int] and list[int]"),
+        (dict[str | int, int], {"1": 1}, "str and int"),
+        (dict[Gift | Fee, int], {'{"amount": 1}': 2}, "Gift and Fee"),
+        (Paid | Owed, {"amount": "1"}, "Paid and Owed"),
+        (Paid | Owed, {"amount": 1, "ignored": 1}, "Paid and Owed"),
+        (Root, {"amount": "1"}, "Paid and Owed"),
+        (Entry, {"event": {"amount": 1}}, "Paid and Owed"),
+        (list[Entry], [{"event": {"amount": 1}, "number": "0"}], "Paid and Owed"),
     ],
     ids=str,
 )
-def test_two_meanings_are_a_warning(hint, sent, expected, members, caplog):
-    assert repr(read(hint, sent)) == repr(expected)
-    [warning] = caplog.messages
-    assert f"a JSON value matches both {members}, and is read as the first" in warning
+def test_two_meanings_are_refused(hint, sent, members):
+    with pytest.raises(TypeError, match=re.escape(f"a JSON value matches both {members}.")):
+        read(hint, sent)
 
 
 @pytest.mark.slow
 @pytest.mark.every_python
-def test_the_json_of_a_record_is_read_back_or_is_a_warning(caplog):
+def test_the_json_of_a_record_is_read_back_or_is_refused():
     gift = Gift(1)
     values = [Deposit(1), Withdrawal(1), gift, Fee(1, "a"), Box(gift), Bag(Deposit(1)), Point(1, 2)]
     values += [In(1), Out(1), Paid(amount=1), Hidden(amount=1), Ratio(1), Positive(1)]
 
     for first, second in permutations(values, 2):
-        caplog.clear()
-        found = read(type(first) | type(second), json_of(second))
-        assert found == second or caplog.records, (first, second)
+        with suppress(StrictError):
+            assert read(type(first) | type(second), json_of(second)) == second, first
 
 
 made = Counter()
@@ -180,17 +170,17 @@ class Right(Left):
     pass
 
 
-def test_nested_warnings_make_each_record_at_most_twice(caplog):
+def test_nested_ambiguities_make_each_record_at_most_twice():
     made.clear()
     sent = None
     for _ in range(30):
         sent = {"inner": sent}
 
-    read(Left | Right, sent)
+    with pytest.raises(StrictError):
+        read(Left | Right, sent)
 
     assert made[Left] < 60
     assert made[Right] == 30
-    assert len(caplog.records) == 1
 
 
 @pytest.mark.parametrize(
@@ -214,6 +204,7 @@ def test_a_member_that_cannot_be_meant_is_not_made(fields, sent):
 def test_the_constructor_of_another_member_does_not_change_the_value():
     def negate(self):
         self.item.amount *= -1
+        raise ValueError("expected another member")
 
     first = record("First", ("item", Positive))
     second = record("Second", ("item", Positive), namespace={"__post_init__": negate})
@@ -233,24 +224,13 @@ class Account(Machine):
         return self.booked
 
 
-class StrictAccount(Account):
-    pass
-
-
-def test_the_warning_has_the_line_of_the_command(caplog):
-    assert parse_arguments(Account.book, ['{"amount": 1}']) == [Deposit(1)]
-
-    line = Account.book.function.__code__.co_firstlineno
-    assert caplog.messages[0].startswith(f"{__file__}:{line}: a JSON value matches")
-
-
 def test_a_word_that_is_no_json_string_of_another_member_is_text():
-    assert parse_arguments(StrictAccount.count, ["soon", "5"]) == ["soon", "5"]
+    assert parse_arguments(Account.count, ["soon", "5"]) == ["soon", "5"]
 
 
-async def test_a_strict_machine_refuses_the_call_as_bad_input(tmp_path):
+async def test_a_machine_refuses_the_call_as_bad_input(tmp_path):
     async with (
-        node_of(StrictAccount, tmp_path) as node,
+        node_of(Account, tmp_path) as node,
         NodeServer(node, listen="127.0.0.1:0") as server,
         httpx.AsyncClient(base_url=f"http://{server.address}/machine", trust_env=False) as web,
     ):
@@ -259,7 +239,7 @@ async def test_a_strict_machine_refuses_the_call_as_bad_input(tmp_path):
         word = await web.get("/queries/count", params={"since": "2030-01-31"})
         called = await cli_async("call", "--target", server.address, "book", '{"amount":1}', code=5)
 
-        assert await node.query(StrictAccount.count) == 0
+        assert await node.query(Account.count) == 0
     assert [one.status_code for one in (posted, asked, word)] == [400] * 3
     for text in (posted.text, called.output):
         assert "event: a JSON value matches both Deposit and Withdrawal" in text

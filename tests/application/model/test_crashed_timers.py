@@ -129,7 +129,7 @@ async def crash(node, *accounts):
 def test_one_command_retries_all_failed_timers(tmp_path, is_running):
     accounts, target = [f"account {n}" for n in range(50)], ("--target", tmp_path)
     errors.update(dict.fromkeys(accounts[20:], KeyError))
-    with connect(Billing, tmp_path) as billing:
+    with connect(Billing, tmp_path).serve() as billing:
         billing.execute(Billing.plan, accounts)
         billing.execute(Billing.plan_for_tomorrow, "bob")
         assert billing.execute(Billing.billed) == accounts[:20]
@@ -141,7 +141,7 @@ def test_one_command_retries_all_failed_timers(tmp_path, is_running):
     if not is_running:
         retried = cli_json("timers", "retry", "--failed", *target)
 
-    with connect(Billing, tmp_path) as billing:
+    with connect(Billing, tmp_path).serve() as billing:
         assert billing.execute(Billing.billed) == accounts
         assert cli_json("timers", "retry", "--failed", *target) == []
         assert "no timer '21'" in cli("timers", "retry", 21, *target, code=5).output
@@ -278,13 +278,13 @@ def shop(*args, **kwargs):
 
 
 def crash_shipping(directory):
-    with connect(broken := shop("1 / 0"), directory) as app:
+    with connect(broken := shop("1 / 0"), directory).serve() as app:
         app.execute(broken.plan)
         app.execute(broken.look)
 
 
 def look(cls, directory):
-    with connect(cls, directory) as app:
+    with connect(cls, directory).serve() as app:
         return app.execute(cls.look)
 
 
@@ -312,7 +312,7 @@ def test_the_arguments_follow_edits_of_their_types(tmp_path):
 def test_code_that_cannot_run_a_crashed_timer_starts_and_refuses_the_retry(tmp_path, edit, reason):
     crash_shipping(tmp_path)
     retry = "timers", "retry", "--target", tmp_path
-    with connect(other := shop(**edit), tmp_path) as app:
+    with connect(other := shop(**edit), tmp_path).serve() as app:
         app.execute(other.look)
         refusal = cli(*retry, 1, code=5).output
         (skipped,) = cli_json(*retry, "--failed", code=1)
@@ -361,7 +361,7 @@ def test_cancelling_and_a_purge_erase_the_arguments(tmp_path):
         return any(b"Ann Onymous" in one.read_bytes() for one in files)
 
     errors["Ann Onymous"], target = KeyError, ("--target", tmp_path)
-    with connect(Billing, tmp_path) as billing:
+    with connect(Billing, tmp_path).serve() as billing:
         billing.execute(Billing.plan, ["Ann Onymous"])
         billing.execute(Billing.billed)
         cli("purge", "--yes", *target)
@@ -477,7 +477,7 @@ def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_14(tmp_path, req
     release = unpacked(tmp_path, "63ffb0d")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
     crash_shipping(url)
-    with connect(broken := shop("1 / 0"), url) as app:
+    with connect(broken := shop("1 / 0"), url).serve() as app:
         app.execute(broken.look)
         with monkeypatch.context() as other_host:
             other_host.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "old"))

@@ -129,12 +129,17 @@ def test_a_refusal_names_the_cause(expression, cause):
         cron(expression)
 
 
-def test_six_fields_run_and_a_warning_lists_the_next_runs(caplog):
-    class Clock(Machine):
-        @cron("0 9 * * * *")
-        @command
-        def tick(self) -> None: ...
+def test_six_fields_are_refused_with_the_next_runs():
+    with pytest.raises(TypeError, match="has six fields") as refused:
 
-    assert re.findall(r"\d\d:(\d\d:\d\d)\+00:00", caplog.text) == ["09:00"] * 3
-    assert caplog.messages[0].startswith(f"{__file__}:")
+        class Clock(Machine):
+            @cron("0 9 * * * *")
+            @command
+            def tick(self) -> None: ...
+
+    assert re.findall(r"\d\d:(\d\d:\d\d)\+00:00", str(refused.value)) == ["09:00"] * 3
+    assert str(refused.value).startswith(f"{__file__}:")
+
+
+def test_a_stored_schedule_with_six_fields_has_a_next_run():
     assert next_run("*/20 * * * * *", "Europe/Berlin", 20_000) == 40_000

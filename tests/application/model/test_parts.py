@@ -185,7 +185,7 @@ async def test_a_node_and_its_sessions_take_the_methods_of_a_part(tmp_path, mach
 
 
 def test_connections_and_clients_take_the_methods_of_a_part(tmp_path):
-    with connect(Site, tmp_path) as site:
+    with connect(Site, tmp_path).serve() as site:
         assert site.execute(Users.add, "ann") == 1
         with BlockingClient(f"unix:{resolve(tmp_path).socket}") as client:
             assert client.execute(Users.add, "bob") == 2
@@ -200,11 +200,11 @@ def test_connections_and_clients_take_the_methods_of_a_part(tmp_path):
 
 
 def test_a_part_brings_a_converter_to_a_new_version(tmp_path):
-    with connect(Site, tmp_path) as site:
+    with connect(Site, tmp_path).serve() as site:
         site.execute(Users.add, "ann")
 
     plan = cli("plan", "--machine", f"{__file__}:NewSite", "--target", tmp_path, code=None)
-    with connect(NewSite, tmp_path) as site:
+    with connect(NewSite, tmp_path).serve() as site:
         site.execute(Users.add, "bob")
 
         assert (site.query(Counts.count), site.query(Users.names)) == ("0 comments", ["ann", "bob"])
@@ -222,10 +222,10 @@ def test_a_part_drops_a_field_and_the_machine_changes_a_default(tmp_path):
         def count(self) -> int:
             return self.comments
 
-    with connect(Site, tmp_path) as site:
+    with connect(Site, tmp_path).serve() as site:
         site.execute(Articles.expire, "ann")
 
-    with connect(Smaller, tmp_path) as site:
+    with connect(Smaller, tmp_path).serve() as site:
         assert (site.execute(Smaller.count), Smaller().count()) == (0, 5)
 
 
@@ -240,7 +240,7 @@ class Repair(Inventory):
         self.stock[item] *= 2
         return self.stock[item]
 
-with connect(Repair, sys.argv[1]) as shop:
+with connect(Repair, sys.argv[1]).serve() as shop:
     shop.execute(Inventory.add, "chair", 1)
     print(shop.execute(Repair.double, "chair"))
 """
@@ -249,7 +249,7 @@ with connect(Repair, sys.argv[1]) as shop:
 @pytest.mark.slow
 def test_a_script_adds_a_command_while_the_service_runs(tmp_path):
     (tmp_path / "repair.py").write_text(SCRIPT)
-    with connect(Inventory, tmp_path / "data") as service:
+    with connect(Inventory, tmp_path / "data").serve() as service:
         service.execute(Inventory.add, "chair", 2)
 
         with python(str(tmp_path / "repair.py"), str(tmp_path / "data")) as script:
@@ -264,9 +264,9 @@ def test_a_subclass_keeps_the_node_when_its_base_connects_later(tmp_path):
         def count(self) -> int:
             return len(self.users)
 
-    with connect(More, tmp_path) as more:
+    with connect(More, tmp_path).serve() as more:
         more.execute(Users.add, "ann")
-        with connect(Site, tmp_path) as site:
+        with connect(Site, tmp_path).serve() as site:
             site.execute(Users.add, "bob")
 
             assert more.execute(More.count) == 2
@@ -290,11 +290,11 @@ def test_the_override_of_a_script_runs_beside_the_service(tmp_path, monkeypatch,
     monkeypatch.syspath_prepend(tmp_path)
     fix = import_module("fix").Greeter
     try:
-        with connect(base := fix.__base__, tmp_path / "data") as service:
+        with connect(base := fix.__base__, tmp_path / "data").serve() as service:
             answers = [service.execute(base.who)]
-            with connect(fix, tmp_path / "data") as script:
+            with connect(fix, tmp_path / "data").serve() as script:
                 answers.append(script.execute(fix.who))
-                with connect(base, tmp_path / "data") as restarted:
+                with connect(base, tmp_path / "data").serve() as restarted:
                     restarted.execute(base.who)
                     answers.append(script.execute(fix.who))
             answers.append(service.execute(base.who))
@@ -424,28 +424,23 @@ def site_with(attribute, statements, shown="self.x"):
         "x = set()",
         "x = itertools.count()",
         "x = type('Registry', (), {})()",
-        "x = functools.cached_property(lambda self: {})",
     ],
 )
-@pytest.mark.filterwarnings("error")
-def test_a_mutable_attribute_loads_with_one_warning(attribute, caplog):
-    site = type("Later", (site_with(attribute, "self.x; return 7"),), {})()
-
-    assert (site.go(), site.go(), [*site.fields]) == (7, 7, ["total"])
-    assert caplog.text.count("declares no field 'x', so it would not be stored") == 1
-    assert "class Mixin(Part)" in caplog.text or "cached" in attribute
+def test_a_mutable_attribute_is_refused(attribute):
+    with pytest.raises(TypeError, match=r"declares no field 'x'.*class Mixin\(Part\)"):
+        site_with(attribute, "return 7")
 
 
-def test_a_cache_in_the_body_of_a_machine_works(caplog):
+def test_a_name_in_capitals_is_a_constant_or_a_cache():
     class Squares(Machine):
-        _known = {}  # noqa: RUF012
+        RATES = {"book": 7}  # noqa: RUF012
+        _KNOWN = {}  # noqa: RUF012
 
         @command
         def square(self, number: int) -> int:
-            return self._known.setdefault(number, number**2)
+            return self._KNOWN.setdefault(number, number**2)
 
-    assert (Squares().square(3), Squares._known) == (9, {3: 9})
-    assert "Squares declares no field '_known'" in caplog.text
+    assert (Squares().square(3), Squares._KNOWN, Squares.fields) == (9, {3: 9}, {})
 
 
 @pytest.mark.parametrize(
@@ -459,9 +454,10 @@ def test_a_cache_in_the_body_of_a_machine_works(caplog):
         "x = logging.getLogger('parts')",
         "x: typing.ClassVar[list[int]] = []",
         "x = functools.cached_property(lambda self: 7)",
+        "x = functools.cached_property(lambda self: {})",
     ],
 )
-def test_constants_and_class_variables_get_no_warning(attribute, caplog):
+def test_constants_and_class_variables_are_accepted(attribute, caplog):
     assert (site_with(attribute, "self.x; return 7")().go(), caplog.text) == (7, "")
 
 

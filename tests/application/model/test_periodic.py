@@ -191,13 +191,14 @@ async def test_a_command_cancels_no_periodic_timer(tmp_path, statement):
         assert (code.runs, await node.query(code.Jobs.planned)) == (["01 01:00"], 1)
 
 
-def test_a_primary_worker_that_has_only_queried_ends_no_schedule_that_is_not_due(tmp_path):
+def test_a_worker_ends_no_schedule_until_it_serves(tmp_path):
     yearly, other = jobs("@cron('0 0 1 1 *')").Jobs, jobs("", name="other").Jobs
-    with connect(yearly, tmp_path) as connection:
+    with connect(yearly, tmp_path).serve() as connection:
         connection.execute(yearly.touch)
 
     with connect(other, tmp_path) as connection:
         before = connection.query(other.planned)
+        connection.serve()
         connection.execute(other.touch)
 
         assert (before, connection.query(other.planned)) == (1, 0)

@@ -19,7 +19,7 @@ def check(value):
     return value
 """
 SHOP = """
-class Shop(Machine, strict=%s):
+class Shop(Machine):
     count: int = 0
 
     @command
@@ -50,8 +50,8 @@ class Item(pydantic.BaseModel):
 """
 
 
-def shop_and_item(source, first, changed, *, is_strict=False):
-    module = program(PRELUDE, source, SHOP % is_strict)
+def shop_and_item(source, first, changed):
+    module = program(PRELUDE, source, SHOP)
     item = module.Item(x=first)
     item.x = changed
     return module.Shop, item
@@ -73,11 +73,10 @@ def shop_and_item(source, first, changed, *, is_strict=False):
 def test_a_raise_or_a_failed_check_refuses_the_call(tmp_path, source, changed):
     shop, item = shop_and_item(source, "eur", changed)
 
-    with connect(shop, tmp_path) as connection, pytest.raises(TypeError, match="run again"):
+    with connect(shop, tmp_path).serve() as connection, pytest.raises(TypeError, match="run again"):
         connection.execute(shop.put, item)
 
 
-@pytest.mark.parametrize("is_strict", [False, True])
 @pytest.mark.parametrize(
     ("source", "first", "result"),
     [
@@ -87,23 +86,19 @@ def test_a_raise_or_a_failed_check_refuses_the_call(tmp_path, source, changed):
         (RECORD % "self.x = self.x.split(',')", "a,b", ["a", "b"]),
     ],
 )
-def test_a_crash_on_a_converted_value_is_a_warning(
-    tmp_path, caplog, source, first, result, is_strict
-):
-    shop, item = shop_and_item(source, first, result, is_strict=is_strict)
+def test_a_crash_on_a_converted_value_refuses_the_call(tmp_path, source, first, result):
+    shop, item = shop_and_item(source, first, result)
 
-    with connect(shop, tmp_path) as connection:
-        if is_strict:
-            with pytest.raises(TypeError, match=r"a validator of Item raised.*strict=True"):
-                connection.execute(shop.put, item)
-        else:
-            assert connection.execute(shop.put, item) == 1
-            assert caplog.messages[0].startswith("program.py:")
+    with (
+        connect(shop, tmp_path).serve() as connection,
+        pytest.raises(TypeError, match=r"a validator of Item raised.*accept its own result"),
+    ):
+        connection.execute(shop.put, item)
 
 
-def test_a_strict_instance_refuses_what_a_node_would():
+def test_an_instance_refuses_what_a_node_would():
     source = RECORD % "if self.x == 'bad': raise Closed"
-    shop, item = shop_and_item(source, "eur", "bad", is_strict=True)
+    shop, item = shop_and_item(source, "eur", "bad")
 
     with pytest.raises(TypeError, match="raised Closed"):
         shop().put(item)

@@ -284,7 +284,7 @@ async def test_operators_retry_and_dismiss_failed_timers(tmp_path):
 
         assert timers() == {"close_month": ("pending", 0)}
 
-    with connect(Billing, tmp_path) as billing:
+    with connect(Billing, tmp_path).serve() as billing:
         await asyncio.to_thread(billing.execute, Billing.add, "basic")
         await asyncio.to_thread(operate)
 
@@ -422,7 +422,7 @@ def test_the_frames_of_another_process_reach_sentry_and_traceback(tmp_path, even
     source = (
         "import sys, threading, dengine_sm\n"
         "from application.runtime.test_crash_reports import Billing\n"
-        "with dengine_sm.connect(Billing, sys.argv[1]) as billing:\n"
+        "with dengine_sm.connect(Billing, sys.argv[1]).serve() as billing:\n"
         "    print(billing.execute(Billing.add, 'basic')); threading.Event().wait()"
     )
     with python("-c", source, str(tmp_path)) as primary:

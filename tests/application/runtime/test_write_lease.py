@@ -181,7 +181,7 @@ def beside(postgres_dsn, ranks_stall, tmp_path, monkeypatch):  # noqa: F811 - a 
         with subprocess.Popen(words, stdin=pipe, stdout=pipe, text=True, env=environment) as other:
             try:
                 assert other.stdout.readline() == "ready\n"
-                with connect(Game, url, timeout_s=60) as game:
+                with connect(Game, url, timeout_s=60).serve() as game:
                     yield game
                     game.execute(Game.view)  # this host goes on
                     sent, *counts = map(int, other.communicate("")[0].split())

@@ -187,7 +187,7 @@ def test_operators_select_a_function_and_see_the_counts(tmp_path, action, done):
 def test_a_cancel_does_not_read_a_whole_backlog_for_its_counts(tmp_path, monkeypatch):
     monkeypatch.setattr(_tasks_timers, "_MOST_PAGES", 1)
     cls = program(SOURCE.format(declared="", ending="")).Billing
-    with connect(cls, tmp_path, run_tasks=False) as service:
+    with connect(cls, tmp_path, run_tasks=False).serve() as service:
         ids = service.execute_many(cls.start, [("mail",)] * 101)
 
         lines = cli("tasks", "cancel", *ids, "--target", tmp_path).stderr.splitlines()

@@ -1,4 +1,4 @@
-"""`on_failure`, and the warnings about a job that would silently be another, or none."""
+"""`on_failure`, and the refusals of a job that would silently be another, or none."""
 
 import functools
 import re
@@ -9,6 +9,7 @@ from support.applications import builder, program
 from support.polling import until_result
 
 from dengine_sm import (
+    CommandFailed,
     Machine,
     ManualClock,
     Part,
@@ -147,43 +148,68 @@ def test_a_misplaced_on_failure_is_refused():
 
 @pytest.mark.parametrize("decorator", [plain, wrapped, staticmethod])
 @pytest.mark.parametrize("base", [Part, object])
-def test_a_hidden_schedule_gets_one_warning_and_does_not_run(caplog, decorator, base):
-    class Jobs(base):
-        @decorator
-        @cron("@daily")
-        @command
-        def hidden(self) -> None: ...
+def test_a_hidden_schedule_refuses_the_class(decorator, base):
+    with pytest.raises(TypeError, match=r"ions.py:\d+: the periodic command Jobs.hidden"):
 
-    class App(Jobs, Machine):
+        class Jobs(base):
+            @decorator
+            @cron("@daily")
+            @command
+            def hidden(self) -> None: ...
+
+        class App(Jobs, Machine): ...
+
+
+def test_a_decorator_below_the_command_hides_nothing():
+    class App(Machine):
         @every(timedelta(days=1))
         @command
         @wrapped
         def visible(self) -> None: ...
 
-    [message] = caplog.messages
-    assert re.search(r"declarations.py:\d+: the periodic command \S+Jobs.hidden never", message)
     assert [*App.operations] == ["visible"]
 
 
-def test_a_factory_of_tasks_gets_a_warning_even_under_strict(caplog):
-    app = program(f"""
-        from dengine_sm import after_commit, task
+PAYERS = """
+    from dengine_sm import after_commit, task
 
-        def payer():
-            @task
-            def pay_{id(caplog)}() -> None: ...
-            return pay_{id(caplog)}
+    def payer():
+        @task
+        def pay() -> None: ...
+        return pay
 
-        class App(Machine):
-            @command
-            def settle(self) -> str:
-                return after_commit(bank)
-    """)
-    app.bank = app.payer()
-    assert app.App().settle() and not caplog.messages
+    in_loop = []
+    for _ in range(2):
+        @task
+        def charge() -> None: ...
+        in_loop.append(charge)
 
-    app.payer()
+    @task
+    def refund() -> None: ...
+    before_edit = refund
+    @task
+    def refund() -> None: ...
 
-    [message] = caplog.messages
-    assert re.match(r"program.py:\d+: several tasks of this module have the name pay_", message)
-    assert app.App().settle() and len(caplog.messages) == 1
+    first, last = payer(), payer()
+
+    class App(Machine):
+        @command
+        def settle(self, code: str) -> str:
+            return after_commit(eval(code))
+"""
+
+
+@pytest.mark.parametrize("code", ["first", "in_loop[0]", "payer()"])
+def test_a_task_whose_namesake_would_run_is_refused(code):
+    app = program(PAYERS).App()
+
+    with pytest.raises(CommandFailed, match="several tasks of this module have the name"):
+        app.settle(code)
+
+    assert app.settle("last")
+
+
+@pytest.mark.parametrize("code", ["last", "in_loop[1]", "before_edit"])
+def test_a_task_may_be_defined_again(code, caplog):
+    assert program(PAYERS).App().settle(code)
+    assert not caplog.messages

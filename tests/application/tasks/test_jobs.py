@@ -130,7 +130,7 @@ def test_a_directory_without_data_is_named(tmp_path, monkeypatch):
 
 
 def test_operators_list_retry_and_cancel_tasks(tmp_path):
-    with connect(Office, tmp_path) as office:
+    with connect(Office, tmp_path).serve() as office:
         ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
         next(one for one in office.watch(Office.states) if one == [("failed", 1)] * 3)
 
@@ -155,7 +155,7 @@ def test_operators_list_retry_and_cancel_tasks(tmp_path):
 @pytest.mark.slow
 @pytest.mark.every_python
 def test_all_failed_tasks_are_retried_at_once(tmp_path):
-    with connect(Office, tmp_path) as office:
+    with connect(Office, tmp_path).serve() as office:
         ids = [office.execute(Office.post, "hopeless") for _ in range(3)]
         next(one for one in office.watch(Office.states) if one == [("failed", 1)] * 3)
         broken.clear()
@@ -185,7 +185,7 @@ class Patient(Machine):
 @pytest.mark.every_python
 @pytest.mark.parametrize("action", ["retry", "cancel"])
 def test_the_flag_failed_tells_of_the_failing_tasks_that_it_leaves_out(tmp_path, action):
-    with connect(Patient, tmp_path) as office:
+    with connect(Patient, tmp_path).serve() as office:
         office.execute(Patient.ask)
         next(one for one in office.watch(Patient.states) if one == ["failing"])
 
@@ -198,7 +198,7 @@ def test_the_flag_failed_tells_of_the_failing_tasks_that_it_leaves_out(tmp_path,
 
 
 def test_operators_list_retry_and_cancel_timers(tmp_path):
-    with connect(Office, tmp_path) as office:
+    with connect(Office, tmp_path).serve() as office:
         parked = office.execute(Office.remind, "interrupted", timedelta())
         later = office.execute(Office.remind, "later", timedelta.max)
 
@@ -250,7 +250,7 @@ class Photos(Machine):
     def left(self) -> list[str]:
         return [f"{one.name} {one.state}" for one in pending_tasks(self)]
 
-with connect(Photos, "./data") as photos:
+with connect(Photos, "./data").serve() as photos:
     if not starts:
         photos.execute(Photos.upload)
     for left in photos.watch(Photos.left):
@@ -298,7 +298,7 @@ class Reports(Machine):
     def left(self) -> int:
         return len([*pending_tasks(self)])
 
-with connect(Reports, "./data") as reports:
+with connect(Reports, "./data").serve() as reports:
     if not starts:
         reports.execute(Reports.order)
     next(left for left in reports.watch(Reports.left) if not left)
@@ -358,7 +358,7 @@ class Reports(Machine):
     def order(self) -> None:
         after_commit(long)
 
-reports = connect(Reports, "./data")
+reports = connect(Reports, "./data").serve()
 reports.execute(Reports.order)
 threading.Event().wait(50)
 """

@@ -264,9 +264,9 @@ with freeze_time("2030-01-31"):
         def first(self) -> date:
             return min(self.days)
 
-    with connect(Log, sys.argv[1]) as log:
+    with connect(Log, sys.argv[1]).serve() as log:
         print(repr(log.execute(Log.note, date.today())))
-with connect(Log, sys.argv[1]) as log:
+with connect(Log, sys.argv[1]).serve() as log:
     log.execute(Log.note, date(2031, 1, 1))
     print(repr(log.query(Log.first)))
 """

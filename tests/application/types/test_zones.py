@@ -1,4 +1,4 @@
-"""A datetime keeps a zone whose name is known. Any other zone with summer time is a warning."""
+"""A datetime keeps a zone whose name is known. Any other zone with summer time is refused."""
 
 import dataclasses
 import io
@@ -14,7 +14,6 @@ from dateutil import tz
 from support.applications import node_of
 
 from dengine_sm import CommandFailed, Machine, Table, after_commit, command, query, table, task
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._types import scalars
 from dengine_sm.application._types.misfits import IS_REPLAYING
 from dengine_sm.application._types.values import call_codec, type_of
@@ -26,7 +25,7 @@ BERLIN, FILE = ZoneInfo(NAME), files("tzdata") / "zoneinfo" / NAME
 MEETING = datetime(2030, 3, 25, 9)
 RULES = "CET-1CEST,M3.5.0,M10.5.0/3"
 UNNAMED = MEETING.replace(tzinfo=tz.tzstr(RULES))
-REFUSAL = "a datetime has a zone with summer time, of the class tzstr.*strict=True"
+REFUSAL = "a datetime has a zone with summer time, of the class tzstr"
 
 
 class Own(tzinfo):
@@ -39,11 +38,6 @@ class Own(tzinfo):
 class OwnFixed(tzinfo):
     def utcoffset(self, moment):
         return timedelta(hours=1)
-
-
-@pytest.fixture(autouse=True)
-def _forget_warnings():
-    warn_once.cache_clear()
 
 
 def copy_of(value):
@@ -103,15 +97,14 @@ def test_the_repeated_hour_of_pytz_keeps_its_instant(is_dst):
     ],
     ids=type,
 )
-def test_another_zone_with_summer_time_becomes_its_offset_with_a_warning(zone, caplog):
+def test_another_zone_with_summer_time_is_refused_but_its_stored_offset_is_read(zone):
     given = MEETING.replace(tzinfo=zone)
 
-    found = copy_of(given)
-    copy_of(given)
+    with pytest.raises(TypeError, match=f"of the class {type(zone).__qualname__}, whose name"):
+        copy_of(given)
 
+    found = copy_of(scalars.AWARE.decode(given.isoformat()))
     assert (type(found.tzinfo), found.isoformat()) == (timezone, given.isoformat())
-    [warning] = caplog.messages
-    assert f"of the class {type(zone).__qualname__}, whose name is not known" in warning
 
 
 @pytest.mark.parametrize(
@@ -128,7 +121,7 @@ def test_another_zone_with_summer_time_becomes_its_offset_with_a_warning(zone, c
     ],
     ids=type,
 )
-def test_a_fixed_offset_is_no_warning(zone, caplog):
+def test_a_fixed_offset_is_accepted(zone, caplog):
     given = MEETING.replace(tzinfo=zone)
 
     assert scalars.AWARE.encode(given) == given.isoformat()
@@ -180,7 +173,7 @@ class Diary(Machine):
         return UNNAMED
 
 
-async def test_a_strict_machine_refuses_an_argument_or_a_result(tmp_path):
+async def test_a_machine_refuses_an_argument_or_a_result(tmp_path):
     async with (
         node_of(Diary, tmp_path) as node,
         NodeServer(node, listen="127.0.0.1:0") as server,
@@ -207,14 +200,14 @@ async def test_a_strict_machine_refuses_an_argument_or_a_result(tmp_path):
         "after_commit(remind, UNNAMED)",
     ],
 )
-async def test_a_strict_machine_refuses_to_store_it(tmp_path, code):
+async def test_a_machine_refuses_to_store_it(tmp_path, code):
 
     async with node_of(Diary, tmp_path) as node:
         with pytest.raises(CommandFailed, match=REFUSAL):
             await node.execute(Diary.do, code)
 
 
-async def test_a_lookup_and_a_due_time_are_no_warning(tmp_path):
+async def test_a_lookup_and_a_due_time_are_accepted(tmp_path):
     code = (
         "assert self.by_time[UNNAMED] == 0 and UNNAMED in self.rows\n"
         "assert self.rows.index('at').find(UNNAMED).count() == 1\n"

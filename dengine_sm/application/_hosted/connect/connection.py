@@ -323,7 +323,7 @@ class AsyncConnection(_Base[M], AsyncBase):
     in a worker thread, so that the event loop stays responsive.
 
     If a task drops a call without awaiting it, the node logs an error. If that call is a command,
-    the task of a strict machine also fails as by `PermanentError`: a retry would repeat its work.
+    the task also fails as by `PermanentError`: a retry would repeat its work.
     A task that raises is retried as usual, unless its error is about that coroutine.
     """
 
