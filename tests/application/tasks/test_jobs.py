@@ -358,7 +358,8 @@ class Reports(Machine):
     def order(self) -> None:
         after_commit(long)
 
-reports = connect(Reports, "./data").serve()
+reports = connect(Reports, "./data")
+reports.serve()
 reports.execute(Reports.order)
 threading.Event().wait(50)
 """
