@@ -60,7 +60,7 @@ LINES = [
     "    def dun(self) -> None:",
     "        self.bill(self.now)",
     "        self.bill()  # wrong",
-    "    @migration('coins')",
+    "    @migration('coins', fills=[])",
     "    def count_coins(self, key: int, old: str) -> None:",
     "        self.count_coins(key, old)",
     "        self.count_coins(old, old)  # wrong",

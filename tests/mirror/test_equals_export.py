@@ -136,7 +136,7 @@ FIELDS = """order: Table[int, Odd] = table(indexes=["colour"])
 """
 FIRST = "        faxes: Table[int, Old]\n"
 MIGRATED = """        numbers: dict[int, str]
-        @migration("faxes")
+        @migration("faxes", fills="numbers")
         def move(self, key: int, old: Old) -> None:
             self.numbers[key] = old.fax
 """

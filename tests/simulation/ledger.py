@@ -70,7 +70,7 @@ class Cents(Bookings, Machine, data_name="Ledger"):
     cents: dict[int, int]
     receipts: dict[int, bytes]
 
-    @migration("euros")
+    @migration("euros", fills=["cents", "receipts"])
     def to_cents(self, account: int, old: int) -> None:
         current().world.cluster.compute()
         self.cents[account] = self.cents.get(account, 0) + 100 * old

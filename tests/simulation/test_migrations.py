@@ -22,7 +22,7 @@ class Old(Machine, data_name="Delays"):
 class New(Machine, data_name="Delays"):
     total: int = 0
 
-    @migration("delays")
+    @migration("delays", fills="total")
     def add_up(self, old: int) -> None:
         assert old >= 0
         world.sleep(old)

@@ -22,7 +22,7 @@ class Old(Machine, data_name="Till"):
 class Migrating(Machine, data_name="Till"):
     cents: list[int]
 
-    @migration("euros")
+    @migration("euros", fills="cents")
     def to_cents(self, old: int) -> None:
         self.cents.append(100 * old)
 

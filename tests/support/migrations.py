@@ -36,7 +36,7 @@ class Shop(Machine):
 {_CALLS}"""
 MOVE = "self.addresses[key] = old.street"
 SPLIT = f"""
-    @migration("customers.street")
+    @migration("customers.street", fills="addresses")
     def split(self, key: int, old: Old) -> None:
         RUNS.append(key)
         if old.street == "bad":
@@ -66,11 +66,6 @@ BOTH = "['1 Elm', '2 Oak']"
 DROP = "name: str", "name: str; __dropped__ = ('street',)"
 
 
-def other_than_no_fills(warnings):
-    """Leave out the warning that each migration without `fills` gets."""
-    return [warning for warning in warnings if "has no fills" not in warning]
-
-
 def edited(text, *edits):
     """Return a program, after replacing the first text of each pair by the second."""
     for old, new in edits:
@@ -79,13 +74,13 @@ def edited(text, *edits):
     return program(text)
 
 
-def shop(body, records="", strict=True):
+def shop(body, records=""):
     """Return a program with another `Shop`, whose `do` and `ask` run any code."""
     return program(
         HEAD,
         records,
         f"class Calls(Part):{_CALLS}",
-        f"class Shop(Calls, Machine, strict={strict}):\n        {body}",
+        f"class Shop(Calls, Machine):\n        {body}",
     )
 
 

@@ -1,4 +1,4 @@
-"""Tells `plan` whether a migration with `fills` moves a secret to a place where it is not masked.
+"""Tells `plan` whether a migration moves a secret to a place where it is not masked.
 
 A place is *marked* if `Secret` or a secret type declares it secret, so that tools mask its values.
 """
@@ -85,7 +85,7 @@ class SecretLeaks:
         # With no secret text to search for, the warning depends on whether any field that the
         # migration lists in `fills` is marked.
         if not texts:
-            names = {place.partition(".")[0] for place in method.fills or ()} & self._after.keys()
+            names = {place.partition(".")[0] for place in method.fills} & self._after.keys()
             return [] if any(map(self._has_mark, names)) else [general_warning(method)]
 
         names = {method.source, *written} & self._before.keys()

@@ -1,4 +1,4 @@
-"""Remembers which record fields were removed or filled by the migrations that have `fills`.
+"""Remembers which record fields were removed or filled by migrations.
 
 These facts cannot be kept in a `Type`, because each annotation that names a record's class gets a
 `Type` of its own. Nor can they be kept in the machine, because tasks need them too, and a task

@@ -27,7 +27,7 @@ class Old(Machine, data_name="Delays"):
 class New(Machine, data_name="Delays"):
     total: int = 0
 
-    @migration("delays")
+    @migration("delays", fills="total")
     def add_up(self, old: int) -> None:
         world.sleep(old)
         self.total += old

@@ -106,7 +106,7 @@ def test_a_query_within_the_dry_run_of_another_leaves_no_stale_preview(opened, t
     class Shop(Machine):
         sold: dict[int, int]
 
-        @migration("orders")
+        @migration("orders", fills="sold")
         def move(self, key: int, old: int) -> None:
             if hooks:
                 hooks.pop()()

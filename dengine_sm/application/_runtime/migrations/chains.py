@@ -48,11 +48,8 @@ def bypassed(
 def _may_feed(method: Migration, skipped: Migration, old: Binding) -> bool:
     """Tell whether `method` may have been written to fill the field that `skipped` migrates.
 
-    That is assumed if either lacks `fills`. Otherwise both have to list the same place in `fills`.
+    That is assumed if both list the same place in `fills`.
     """
-    if method.fills is None or skipped.fills is None:
-        return True
-
     for place in {*method.fills} & {*skipped.fills}:
         if holder := place.rpartition(".")[0]:
             # The place is a field of records. If `method` creates these records, it has to set that
@@ -73,7 +70,7 @@ def stale_fields(method: Migration, old: Binding) -> Iterator[str]:
     migration of the same deploy has stored in it.
     """
     for earlier in old.migrations[: old.migrations.index(method)]:
-        for place in earlier.fills or ():
+        for place in earlier.fills:
             name, *path = place.split(".")
             if name == method.source and path and fields_at(method.types[-1], path):
                 yield (
