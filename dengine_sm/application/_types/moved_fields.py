@@ -1,5 +1,7 @@
 """Remembers which record fields were removed or filled by migrations.
 
+The converter of a new version counts as a migration that replaces whole records.
+
 These facts cannot be kept in a `Type`, because each annotation that names a record's class gets a
 `Type` of its own. Nor can they be kept in the machine, because tasks need them too, and a task
 belongs to no machine. So they are kept in `MOVED`, keyed by the record's class. They are added when

@@ -56,11 +56,13 @@ def fields_at(type_: Type, path: Sequence[str]) -> list[RecordField]:
     ]
 
 
-def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]:
+def lost_fields(
+    old: Type, new: Type, *, counts_dropped: bool = False
+) -> Iterator[tuple[RecordField, Structure]]:
     """Yield the record fields, at any depth, that the type `old` has and the type `new` lacks.
 
     Each item is the field, and the record that is at the same place in `new`. A field that this
-    record lists in `__dropped__` is left out.
+    record lists in `__dropped__` is left out, unless `counts_dropped` is set.
     """
     pairs = deque(_counterparts(old, new))
     seen: set[tuple[Structure, Structure]] = set()
@@ -70,7 +72,7 @@ def lost_fields(old: Type, new: Type) -> Iterator[tuple[RecordField, Structure]]
             field = RecordField(before, name)
             if kept_fields := fields_at(after, [field.key]):
                 pairs += _counterparts(field.type, kept_fields[0].type)
-            elif field.key not in after.dropped:
+            elif counts_dropped or field.key not in after.dropped:
                 yield field, after
         seen.add(pair)
 
