@@ -17,7 +17,7 @@ has ended:
     null            it succeeded without user code: it is not a call, or it repeats an earlier call
 
 A command's *signature* has the names and shapes of its parameters. It is stored in the row
-`SIGNATURE` + id, by the first effect that needs it.
+`CALL_SIGNATURE` + id, by the first effect that needs it.
 """
 
 from __future__ import annotations
@@ -26,15 +26,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.application._containers.layout import CONVERTING
+from dengine_sm.application._containers.layout import CALL_SIGNATURE, CONVERTING
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.application._types.secret import SECRETS, secret_parameters
 from dengine_sm.application._types.values import Structure, Type
 from dengine_sm.storage._overlay import Overlay
-
-SIGNATURE = b"\x01call "
 
 Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
 """What the history needs to know about one run of a command or timer, as three items.
@@ -107,9 +105,9 @@ class Notes:
         if operation is None:
             return b""
         id, signature = _signature(operation)
-        if rows.get(SIGNATURE + id) is None:
+        if rows.get(CALL_SIGNATURE + id) is None:
             # The id is not cached yet. If this effect loses a conflict, the row is not stored.
-            rows.update({SIGNATURE + id: encode(signature)})
+            rows.update({CALL_SIGNATURE + id: encode(signature)})
         else:
             self._stored[version, name] = id
         return id
