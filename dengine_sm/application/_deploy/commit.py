@@ -70,7 +70,7 @@ class DeployCommit:
                 evaluation.deploy(partial(self._node.state().rehearsed, report=report), target)
                 self._offer.adopt_schedules(evaluation)
 
-        if self._targets.outline(target).migrations:
+        if self._targets.outline(target).rewrites_rows:
             await self._commit_migrations(switch, progress)
         else:
             await self._node.commit(switch)

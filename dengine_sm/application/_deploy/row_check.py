@@ -43,7 +43,7 @@ class RowCheck:
         """Check the rows for a deploy, in a thread.
 
         The check is repeated for the rows that have changed meanwhile, so that the commit of the
-        deploy has few rows left to check. A deploy with migrations is checked only once.
+        deploy has few rows left to check. A deploy that rewrites rows is checked only once.
         """
         if not self._targets.has_check(target):
             return
@@ -54,7 +54,7 @@ class RowCheck:
             for _ in rounds():
                 with self._node.state().rehearsing() as rehearse:
                     await in_daemon(partial(rehearse, target, report), "dengine-sm-deploy")
-                if self._targets.outline(target).migrations:
+                if self._targets.outline(target).rewrites_rows:
                     break
         finally:
             self._progress = None

@@ -9,7 +9,7 @@ from dengine_sm.application._model import schema_agreement, schema_change
 from dengine_sm.application._model.schema_change import Declarations, Outline, Target
 from dengine_sm.storage._rows import Rows
 
-_AT_START = ("version", "build", "drop")
+_AT_START = ("version", "build", "drop", "convert")
 
 
 class Targets:

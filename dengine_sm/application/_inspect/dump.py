@@ -29,7 +29,7 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     cls = scope.binding.cls
     # A dump through this class would leave out what newer code has stored, and what a migration has
     # yet to move. In these cases the stored schema is used instead.
-    if scope.binding.extended_places() or scope.binding.migrations:
+    if scope.binding.extended_places() or scope.binding.rewrites_rows:
         return without_code(scope.rows, cls.data_name, prefix)
 
     fields = {

@@ -115,6 +115,8 @@ class Hole:
         def decode(data: object) -> object:
             if data != MARKER:
                 return plain.decode(data)
+            if default is not MARKER and self.field.record.default_varies(self.field.name):
+                return self.field.record.default_of(self.field.name)
             if default is not MARKER:
                 return plain.decode(default)
             self.was_loaded = True

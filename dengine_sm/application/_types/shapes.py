@@ -14,8 +14,8 @@ Here `shape` is a stored shape, `name` is the type's name, and `number` is an in
 
 A *merge* combines the shape of the code's type with the stored shape. It is *pending* if the stored
 shape stays in force; see `Merge.is_pending`. A merge sets the fields `narrow`, `wide`, `length`,
-`pending`, `required`, `unknown`, `unknown_shapes`, `needed` and `is_key`. They *mark* how this
-program's type differs from the stored one, and never reach the schema.
+`pending`, `required`, `unknown`, `unknown_shapes`, `needed`, `unshared` and `is_key`. They *mark*
+how this program's type differs from the stored one, and never reach the schema.
 """
 
 from __future__ import annotations
@@ -220,6 +220,10 @@ class RecordShape(Shape):
     """The shape of each stored field that this code's class lacks."""
     needed: Sequence[str] = ()
     """The stored fields that this code's class lacks, and that have no default."""
+    unshared: Sequence[str] = ()
+    """Those of the fields in `needed` that newer code has added, and that this code does not drop.
+    Each record has its own value in them, so this code cannot make a new record.
+    """
     is_key: bool = False
     """Whether the record is a part of a key, and has stored fields that this code's class lacks."""
 
