@@ -74,6 +74,9 @@ class OlderArguments(list[Any]):
     carriers: list[Carrier]
     past_originals: Sequence[Original]
     """The value for `LossCheck.past_originals`; see `past_records.py`."""
+    unknown_keys: Omitted = ()
+    """The optional keys of a `TypedDict` that the caller does not know, and must not erase."""
+
 
 
 def arguments_in(
@@ -103,6 +106,22 @@ def arguments_in(
         args.incomplete = incomplete
         args.carriers = carriers
 
+    return args
+
+
+def without_keys(
+    decode: Callable[[list[Any]], Sequence[Any]], values: list[Any], unknown_keys: Omitted
+) -> OlderArguments:
+    """Decode the arguments of a caller that does not know some optional keys of a `TypedDict`."""
+    args = arguments_in(decode, values)
+    if not isinstance(args, OlderArguments):
+        args = OlderArguments(args)
+        args.past_originals = ()
+        args.source = (decode, values)
+        args.incomplete = {}
+        args.carriers = []
+
+    args.unknown_keys = unknown_keys
     return args
 
 
