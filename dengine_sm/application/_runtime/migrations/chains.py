@@ -1,6 +1,5 @@
-"""Warns where the migrations of several releases may not fit together in one deploy.
+"""Finds where the migrations of several releases may not fit together in one deploy.
 
-Only the author knows which field a migration was written to fill, so these cases are not errors.
 A migration is *skipped* if the data has never had the field that it migrates.
 """
 
@@ -22,7 +21,7 @@ def bypassed(
     old: Binding,
     before: Rows,
 ) -> Iterator[str]:
-    """Yield a warning for each later migration that `method` perhaps should have called.
+    """Yield a problem for each later migration that `method` should have called.
 
     If `method` was written to fill the field that a later migration removes, it has to pass its
     values to that migration. Otherwise they bypass it.
@@ -34,37 +33,49 @@ def bypassed(
         old: binds the new class to the schema before the deploy.
         before: the rows before the deploy.
     """
-    remedy = "If the first was written to fill that field, let it pass its values to"
     for later in uncalled:
-        advice = f"{remedy} self.{later.name}"
+        advice = f"Let it pass its values to self.{later.name}"
         if not schema.has_had(before, later):
-            if _may_feed(method, later, old):
+            if _feeds(method, later, old):
                 cause = f"because this data has no {later.removed}"
                 yield f"{method.name} runs, but {later.name} does not, {cause}. {advice}"
         elif later.removed in old.stored["fields"] and later.removed in used:
-            yield f"{method.name} uses {later.removed}, which {later.name} replaces. {advice}"
+            cause = f"uses {later.removed}, which {later.name} replaces"
+            yield f"{method.name} {cause}. {advice}, or move {later.name} above it"
 
 
-def _may_feed(method: Migration, skipped: Migration, old: Binding) -> bool:
-    """Tell whether `method` may have been written to fill the field that `skipped` migrates.
+def _feeds(method: Migration, later: Migration, old: Binding) -> bool:
+    """Tell whether `method` was written to fill the field that `later` migrates.
 
-    That is assumed if both list the same place in `fills`.
+    That holds if both give a field of stored records its first value, which only one of them can
+    do. If `method` creates the records, it has to set that field itself.
     """
-    for place in {*method.fills} & {*skipped.fills}:
-        if holder := place.rpartition(".")[0]:
-            # The place is a field of records. If `method` creates these records, it has to set that
-            # field itself, so a warning needs records that were already stored.
-            if old.has_stored(holder) and old.predates(place):
-                return True
-        # The place is a whole field. If the data has been through a drop or migration, it may have
-        # been created by a class that had `skipped`, which only adjusts the field.
-        elif not old.has_drops:
-            return True
-    return False
+    return any(
+        old.has_stored(place.rpartition(".")[0]) and old.predates(place)
+        for place in {*method.fills} & {*later.fills}
+    )
+
+
+def skipped(
+    method: Migration, uncalled: Iterable[Migration], old: Binding, before: Rows
+) -> Iterator[str]:
+    """Yield a warning for each skipped migration that fills a whole field which `method` fills too.
+
+    That is no error, because independent migrations may fill one field. If the data has been through
+    a drop or a migration, it may have been created by a class that had the skipped one.
+    """
+    for later in () if old.has_drops else uncalled:
+        shares_field = any("." not in place for place in {*method.fills} & {*later.fills})
+        if shares_field and not schema.has_had(before, later):
+            yield (
+                f"{method.name} runs, but {later.name} does not, because this data has no "
+                f"{later.removed}. If the first was written to fill that field, let it pass its "
+                f"values to self.{later.name}"
+            )
 
 
 def stale_fields(method: Migration, old: Binding) -> Iterator[str]:
-    """Yield a warning for each field that `method` reads from its old item but would find outdated.
+    """Yield a problem for each field that `method` reads from its old item but would find outdated.
 
     A migration receives each item as it was before the deploy. So the item lacks what an earlier
     migration of the same deploy has stored in it.
