@@ -22,7 +22,10 @@ NUMBERS = count()
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory):
-    with connect(machine := site(), directory := tmp_path_factory.mktemp("data")) as service:
+    with (
+        connect(machine := site(), directory := tmp_path_factory.mktemp("data")) as service,
+        service.serve(),
+    ):
         service.execute(machine.do, "for n in range(3): self.users[n] = User(str(n % 2), n)")
     return directory
 
@@ -91,7 +94,7 @@ def test_reads_a_directory_in_use_a_running_node_and_a_backup(data, plan, tmp_pa
     config.write_text(f"[node]\ndata_dir = '{data}'")
     places = [data, file, config]
 
-    with connect(machine := site(), data) as service:
+    with connect(machine := site(), data) as service, service.serve():
         cli("backup", file, "--target", data)
         observed = [plan(text, place) for place in places]
         service.execute(machine.do, "pass")
@@ -119,7 +122,7 @@ def test_a_periodic_command_can_be_removed(tmp_path, plan):
     kept = "class Site(Machine):\n    @command\n    def go(self) -> None: ...\n"
     removed = "    @cron('0 0 1 1 *')\n    @command\n    def sweep(self) -> None: ..."
     old = program("from dengine_sm import cron", kept + removed).Site
-    with connect(old, tmp_path / "data") as service:
+    with connect(old, tmp_path / "data") as service, service.serve():
         service.execute(old.go)
 
     code, output = plan(kept, tmp_path / "data")

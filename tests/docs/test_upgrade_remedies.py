@@ -14,6 +14,7 @@ from support.applications import builder, program
 from support.cli import cli_async
 
 from dengine_sm import ManualClock
+from dengine_sm.application._model import timers
 
 PAGE = Path(__file__).parents[2] / "docs/applications/deploy.md"
 DAY_S = timedelta(days=1).total_seconds()
@@ -64,15 +65,15 @@ NEW_COMMAND = IN_EUROS.replace("late_fee", "late_fee_euros")
 [MIGRATION] = re.findall(r"^```py\n(@migration.*?)^```", PAGE.read_text(), re.S | re.M)
 
 
-def release(call, methods, timers="fees"):
-    return SHOP.format(call=call, timers=timers) + indent(methods, "    ")
+def release(call, methods, field="fees"):
+    return SHOP.format(call=call, timers=field) + indent(methods, "    ")
 
 
 FIRST = release("Shop.late_fee, 100 * euros", IN_CENTS)
 RENAMED = release("Shop.late_fee, euros", IN_EUROS)
 RESTORED = release("Shop.late_fee_euros, euros", IN_CENTS + NEW_COMMAND)
 BOTH_NAMES = release("Shop.late_fee_euros, euros", IN_BOTH + NEW_COMMAND)
-MIGRATED = release("Shop.late_fee, euros", IN_EUROS + MIGRATION, timers="fee_timers")
+MIGRATED = release("Shop.late_fee, euros", IN_EUROS + MIGRATION, field="fee_timers")
 
 
 class Service:
@@ -117,35 +118,33 @@ async def service(tmp_path):
     return service
 
 
-@pytest.mark.parametrize(
-    ("remedy", "deployed", "fees", "expected"),
-    [
-        pytest.param(RESTORED, FIRST, [], [100, 500, 900], id="restore before the rename"),
-        pytest.param(RESTORED, RENAMED, [], [100, 500, 900], id="restore after the rename"),
-        pytest.param(BOTH_NAMES, RENAMED, [7], [100, 500, 700, 900], id="accept both names"),
-        pytest.param(MIGRATED, FIRST, [], [100, 500, 900], id="migrate with the rename"),
-        pytest.param(MIGRATED, RENAMED, [7], [100, 500, 700, 900], id="migrate both names"),
-    ],
-)
-async def test_a_remedy_ends_the_warning_and_books_each_fee_once(
-    service, remedy, deployed, fees, expected
-):
+@pytest.mark.parametrize("remedy", [RESTORED, BOTH_NAMES, MIGRATED], ids=["add", "both", "migrate"])
+async def test_a_remedy_ends_the_refusal_and_books_each_fee_once(service, remedy):
     later = f"{remedy}\n    note: str = ''\n"
-    await service.deploy(deployed, fees)
-    assert "'cents' to 'euros'" in await service.plan(RENAMED, code=1)
+    assert "Accept both names" in await service.plan(RENAMED, code=1)
 
     await service.plan(remedy)
     await service.deploy(remedy, fees=[9])
     assert await service.booked_after(remedy, days=1) == [100]
 
     await service.plan(later)
-    assert expected == await service.booked_after(later, days=1)
+    assert await service.booked_after(later, days=1) == [100, 500, 900]
 
 
-async def test_the_earlier_name_alone_is_no_remedy_once_timers_have_both(service):
-    await service.deploy(RENAMED, fees=[7])
+@pytest.mark.parametrize("remedy", [BOTH_NAMES, MIGRATED], ids=["both", "migrate"])
+async def test_a_remedy_books_the_fees_that_an_earlier_rename_has_left(
+    service, remedy, monkeypatch
+):
+    with monkeypatch.context() as patch:
+        patch.setattr(timers, "_renaming_in", lambda *_: "")  # As in release 0.14.0.
+        await service.deploy(RENAMED, fees=[7])
+    assert "'cents', which the command no longer has" in await service.plan(RENAMED, code=1)
+    assert "'euros', which the command no longer has" in await service.plan(RESTORED, code=1)
 
-    assert "'euros' to 'cents'" in await service.plan(RESTORED, code=1)
+    await service.plan(remedy)
+    await service.deploy(remedy, fees=[9])
+
+    assert await service.booked_after(remedy, days=2) == [100, 500, 700, 900]
 
 
 async def test_the_earlier_command_can_go_after_its_last_timer(service):

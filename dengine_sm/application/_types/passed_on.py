@@ -14,7 +14,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._types.base import Type
+from dengine_sm.application._types.base import Graph, Type
 from dengine_sm.application._types.copies import lost
 from dengine_sm.application._types.record_origins import (
     ORIGINS,
@@ -30,6 +30,7 @@ from dengine_sm.application._types.shapes import (
     parse_shape,
     serialize_shape,
 )
+from dengine_sm.application._types.structures import Structure
 
 
 def passed_on(
@@ -104,10 +105,12 @@ def _encoded(types: Sequence[Type], args: Sequence[Any]) -> list[Any]:
 
 @lru_cache(1024)
 def _tracing_codec(type_: Type) -> Codec:
-    shape = type_.graph({})
-    for part in shape.reachable():
-        if isinstance(part, RecordShape):
-            part.become(attrs.evolve(part, unknown=PASSED_ON))
+    shapes: Graph = {}
+    shape = type_.graph(shapes)
+    for record, part in shapes.items():
+        if isinstance(record, Structure) and isinstance(part, RecordShape):
+            drawn_keys = [key for name, key in record.keys.items() if record.default_varies(name)]
+            part.become(attrs.evolve(part, unknown=PASSED_ON, unshared=drawn_keys))
     return type_.codec_for(shape)
 
 

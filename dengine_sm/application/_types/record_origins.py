@@ -227,11 +227,13 @@ class Origins:
 
             self.check.note_built(shape, data, None)
             # Leave out the fields that an older caller has not sent, if they still have their
-            # defaults.
+            # defaults. But once a row has the value of a factory, the timer or task needs that one.
+            is_stored = id(record) in self._incomplete and id(record) not in self._unstored
             return {
                 key: value
                 for key, value in data.items()
                 if (type(record), key, encode(value)) not in self._defaults
+                or (is_stored and key in shape.unshared)
             }
 
         if id(record) in self._incomplete:

@@ -51,6 +51,12 @@ with connect(Shop, sys.argv[1]) as db, db.serve():
     db.execute(Shop.do, sys.argv[2])
     print(db.query(Shop.ask, sys.argv[3]), flush=True)
 """
+
+
+def also_fills(*places):
+    return 'fills="addresses"', f"fills={['addresses', *places]}"
+
+
 INFLATE = MOVE, "self.addresses[key] = __import__('os').urandom(3 << 20).hex()"
 
 
@@ -76,7 +82,7 @@ def host(tmp_path, monkeypatch):
 @pytest.mark.parametrize("ending", usually(["stop", "kill"], "stop"))
 async def test_one_host_migrates_once_after_the_old_host(cluster, ending, caplog):
     caplog.set_level("INFO", "dengine_sm.application")
-    new = edited(NEW, (MOVE, f"{MOVE}; self.visits += 1; wait()"))
+    new = edited(NEW, also_fills("visits"), (MOVE, f"{MOVE}; self.visits += 1; wait()"))
     new.wait = lambda: None
     behind, *ahead = await beside_old(cluster, new, new)
     assert caplog.text.count("the migrations wait until the nodes with other code") == 2
@@ -99,7 +105,12 @@ async def test_one_host_migrates_once_after_the_old_host(cluster, ending, caplog
 
 async def test_only_calls_that_need_a_changed_field_are_pending(cluster):
     more = "visits: int = 0", "visits: int = 0; moved: int = 0; notes: list[str]"
-    new = edited(NEW, more, (MOVE, f"{MOVE}; self.moved += 1; self.notes.append('')"))
+    new = edited(
+        NEW,
+        more,
+        also_fills("moved", "notes"),
+        (MOVE, f"{MOVE}; self.moved += 1; self.notes.append('')"),
+    )
     behind, ahead = await beside_old(cluster, new, old=edited(OLD, more))
     caught = "try: self.addresses[1]\nexcept Exception: "
 
@@ -148,8 +159,11 @@ async def test_a_query_that_raises_deploy_pending_itself_does_not_wait(cluster):
 
 async def test_a_host_that_drops_the_field_does_not_agree_with_one_that_migrates_it(cluster):
     gone = "visits: int = 0", ""
-    moves = "visits: int = 0", "@migration('visits')\n    def move(self, old: int): ..."
-    dropping, moving = edited(OLD, gone, ("strict=True", "dropped=['visits']")), edited(OLD, moves)
+    moves = "visits: int = 0", "@migration('visits', fills=[])\n    def move(self, old: int): ..."
+    dropping, moving = (
+        edited(OLD, gone, ("(Machine)", "(Machine, dropped=['visits'])")),
+        edited(OLD, moves),
+    )
     behind, ahead, _ = await beside_old(cluster, dropping, moving)
 
     await behind.stop()

@@ -16,7 +16,6 @@ from support.migrations import (
     SPLIT,
     STREETS,
     edited,
-    other_than_no_fills,
     plan,
     plan_words,
     served,
@@ -31,9 +30,10 @@ from dengine_sm.application._runtime import maintenance
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.config import NodeConfig, NodeSection
 
-MARK = '@migration("customers.street")'
-WHOLE = MARK, '@migration("streets")'
+MARK = '@migration("customers.street", fills="addresses")'
+WHOLE = MARK, '@migration("streets", fills=[])'
 VISITS = "visits: int = 0"
+FILLS_NOTHING = 'fills="addresses"', "fills=[]"
 
 
 @pytest.fixture
@@ -52,9 +52,12 @@ def refusal(code, where, error=ConversionFailed):
     ("edits", "message"),
     [
         ([DROP], "remove it from Customer.__dropped__"),
-        ([WHOLE, ("strict=True", "dropped=['streets']")], "remove it from dropped"),
+        ([WHOLE, ("(Machine)", "(Machine, dropped=['streets'])")], "remove it from dropped"),
         ([("name: str", "street: int")], "new stored name with StoredAs"),
-        ([(MARK, '@migration("addresses")')], "addresses is migrated, and still declared"),
+        (
+            [(MARK, '@migration("addresses", fills=[])')],
+            "addresses is migrated, and still declared",
+        ),
         ([("customers.street", "custmers.street")], "no field is stored as 'custmers'"),
         ([("customers.street", "customers.stret")], "expected the field stret in Old"),
         ([("customers.street", "customers.")], "the name of a removed field"),
@@ -120,15 +123,11 @@ def test_it_runs_in_a_sandbox(tmp_path):
         assert served(edited(NEW), tmp_path, ask=ADDRESSES) == BOTH
 
 
-def test_a_program_without_serve_sees_the_moved_values_before_its_first_command(tmp_path):
-    old, new = (edited(one, (", needs_serve=True", "")).Shop for one in (OLD, NEW))
-    with connect(old, tmp_path) as db:
-        db.execute(old.do, FILL)
+def test_a_client_sees_the_moved_values_before_the_deploy(data):
+    new = edited(NEW).Shop
 
-    with connect(new, tmp_path) as db:
+    with connect(new, data) as db:
         assert db.query(new.ask, ADDRESSES) == BOTH
-        db.execute(new.do, "del self.addresses[1]")
-        assert db.query(new.ask, ADDRESSES) == "['2 Oak']"
 
 
 def test_containers_keys_and_types_change_in_order_with_bases_first(tmp_path):
@@ -138,17 +137,17 @@ def test_containers_keys_and_types_change_in_order_with_bases_first(tmp_path):
         """
         stock: Annotated[Table[int, int], StoredAs("stock2")]
         limit: Annotated[Decimal, StoredAs("limit2")] = Decimal(0)
-        @migration("stock")
+        @migration("stock", fills="stock2")
         def sort(self, key: str, old: int): self.stock[int(key)] = old
-        @migration("notes")
+        @migration("notes", fills="labels")
         def second(self, old: str): self.labels.append(old)
-        @migration("limit")
+        @migration("limit", fills=["limit2", "labels"])
         def last(self, old: str): self.limit = Decimal(old); self.labels.append(old)
         """,
         """
         class Labels(Part):
             labels: list[str]
-            @migration("tags")
+            @migration("tags", fills="labels")
             def tagged(self, old: str): self.labels.append(old)
         Part = Labels
         """,
@@ -171,7 +170,7 @@ def test_a_nested_field_changes_its_type_under_renamed_fields(tmp_path):
     served(shop("orders: list[OldOrder]", records), tmp_path, fill)
     body = """
         sales: Annotated[list[Order], StoredAs("orders")]
-        @migration("orders.lines.price")
+        @migration("orders.lines.price", fills="orders.lines.cents")
         def parse(self, position: int, old: OldOrder):
             for at, line in enumerate(old.lines or ()):
                 self.sales[position].parts[at].price = int(line.price)
@@ -185,9 +184,9 @@ def test_a_nested_field_changes_its_type_under_renamed_fields(tmp_path):
 MERGED = """
         visits: int = 0
         customers: Table[int, Customer] = table(indexes=["name"], unique=["number"])
-        @migration("customers.street")
+        @migration("customers.street", fills="customers.number")
         def split(self, key: int, old: Old): self.merge(key, old.street)
-        @migration("addresses")
+        @migration("addresses", fills="customers.number")
         def merge(self, key: int, old: str):
             assert key in self.customers.index("name").find("n").keys()
             self.customers[key].number = int(old[0])
@@ -226,7 +225,7 @@ def test_a_unique_index_that_the_migration_has_used_is_still_checked(data):
 
 def test_a_migration_of_a_record_still_runs_after_its_table_is_replaced(data):
     replaced = """names: list[str]
-    @migration("customers")
+    @migration("customers", fills="names")
     def keep_names(self, key: int, old: Customer): self.names.append(old.name)"""
     new = edited(NEW, ("customers: Table[int, Customer]", replaced))
 
@@ -289,8 +288,9 @@ def test_a_migration_can_keep_what_was_copied_by_hand(data):
 def test_a_replacing_table_generates_no_used_key(tmp_path, delete, move, expected):
     old = shop("a: Table[int, int]; other: Table[int, int]")
     served(old, tmp_path, f"self.a = {{1: 0, 2: 0, 3: 0}}; {delete}")
+    fills = [] if "setdefault" in move else ["b", "other"]
     new = shop(f"""b: Table[int, int]; other: Table[int, int]
-        @migration("a")
+        @migration("a", fills={fills})
         def move(self, key: int, old: int): {move}""")
 
     assert (
@@ -299,18 +299,19 @@ def test_a_replacing_table_generates_no_used_key(tmp_path, delete, move, expecte
     )
 
 
-@pytest.mark.parametrize(("move", "warns"), [("self.p[key] = old", 1), ("self.cents(key, old)", 0)])
-def test_a_migration_that_bypasses_one_of_the_same_deploy_warns(tmp_path, caplog, move, warns):
+def test_a_migration_that_bypasses_one_of_the_same_deploy_is_refused(tmp_path):
     served(shop("a: dict[int, int]; p: dict[int, int]"), tmp_path, "self.a[1] = self.p[2] = 5")
-    new = shop(f"""p: Annotated[dict[int, int], StoredAs("p2")]
-        @migration("a")
-        def merge(self, key: int, old: int): {move}
-        @migration("p")
-        def cents(self, key: int, old: int): self.p[key] = 100 * old""")
+    body = """p: Annotated[dict[int, int], StoredAs("p2")]
+        @migration("a", fills="p2")
+        def merge(self, key: int, old: int): %s
+        @migration("p", fills="p2")
+        def cents(self, key: int, old: int): self.p[key] = 100 * old"""
 
-    served(new, tmp_path)
+    text = refusal(shop(body % "self.p[key] = old"), tmp_path)
+    observed = served(shop(body % "self.cents(key, old)"), tmp_path, ask="[*self.p.values()]")
 
-    assert warns == ("merge uses p, which cents replaces" in caplog.text)
+    assert "merge uses p, which cents replaces" in text
+    assert observed == "[500, 500]"
 
 
 def test_the_old_type_declares_or_drops_every_part_of_a_removed_field(data):
@@ -328,7 +329,10 @@ def test_the_old_type_declares_or_drops_every_part_of_a_removed_field(data):
         ((VISITS, ""), r"dropped=\['visits'\].*@migration\('visits'\)"),
         (("street: str", "street: int"), "split.street: is stored as str, not int"),
         (("key: int", "key: str"), "is stored as int, not str"),
-        (("strict=True", "version=2"), "keep the old class, with version=1, as the base class"),
+        (
+            ("(Machine)", "(Machine, version=2)"),
+            "keep the old class, with version=1, as the base class",
+        ),
     ],
 )
 def test_code_that_does_not_fit_the_old_data_is_told_the_way_out(data, edit, message):
@@ -358,6 +362,7 @@ def test_a_converter_cannot_lose_what_a_migration_of_its_version_moves(data):
 Old = Customer
 class Shop(Shop, version=2):
     customers: Table[int, str]
+    addresses: Table[int, str]
     convert_customers = staticmethod(lambda old: old.name)
 {SPLIT}""")
 
@@ -405,7 +410,7 @@ def test_a_side_effect_or_a_lost_value_fails_the_deploy(data, edits, message):
 
 
 def test_a_record_may_have_derived_attributes(data):
-    new = edited(NEW, DERIVES, (MOVE, "self.customers[key] = Customer(old.street)"))
+    new = edited(NEW, DERIVES, FILLS_NOTHING, (MOVE, "self.customers[key] = Customer(old.street)"))
 
     assert served(new, data, ask="self.customers[2].initial") == "'2'"
 
@@ -436,7 +441,7 @@ def test_a_failure_names_its_rows_and_the_old_service_continues(data):
 )
 def test_a_failure_shows_no_secret(tmp_path, caplog, field, value, parameters, place):
     served(shop(f"a: {field}"), tmp_path, f"self.a = {value}")
-    new = shop(f"""@migration("a")
+    new = shop(f"""@migration("a", fills=[])
         def move(self, {parameters}): raise KeyError(locals())""")
 
     text = refusal(new, tmp_path)
@@ -451,17 +456,12 @@ def test_plan_warns_if_a_migration_reads_a_secret(tmp_path, field, count):
 
     found = plan(edited(NEW), tmp_path)
 
-    assert (
-        other_than_no_fills(found["warnings"])
-        == ["split reads a Secret of customers; mark each field that gets its values"] * count
-    )
-
-
-FILLS = '("customers.street")', '("customers.street", fills="addresses")'
+    warning = "split reads a Secret of customers; mark each field that gets its values"
+    assert [text[: len(warning)] for text in found["warnings"]] == [warning] * count
 
 
 def test_plan_measures_the_pause_which_is_no_warning(data):
-    new = edited(NEW, FILLS, (MOVE, f"__import__('time').sleep(0.02); {MOVE}"))
+    new = edited(NEW, (MOVE, f"__import__('time').sleep(0.02); {MOVE}"))
 
     found = plan(new, data, "--fail-on-warning")
 
@@ -474,7 +474,9 @@ def test_plan_measures_the_pause_which_is_no_warning(data):
 def test_plan_counts_the_items_from_which_a_drop_deletes_values(tmp_path, hint, street, count):
     old = edited(OLD, ("street: str", f"street: {hint}"))
     served(old, tmp_path, f"{FILL}\nself.customers.add(Customer('n', {street!r}))")
-    new = edited(NEW, (SPLIT, ""), DROP, (VISITS, ""), ("strict=True", "dropped=['visits']"))
+    new = edited(
+        NEW, (SPLIT, ""), DROP, (VISITS, ""), ("(Machine)", "(Machine, dropped=['visits'])")
+    )
 
     assert plan(new, tmp_path)["deletions"] == {"customers.street": count, "visits": 1}
     assert f"customers.street: {count} items" in cli(*plan_words(new, tmp_path)).stdout
@@ -490,12 +492,12 @@ def test_plan_fails_for_a_stranded_task_only_on_request(tmp_path):
 
 
 CENTS = """
-        price: Annotated[dict[str, float], StoredAs("%s")]
-        @migration("price")
+        price: Annotated[dict[str, float], StoredAs("euros")]
+        @migration("price", fills="euros")
         def to_cents(self, key: str, old: str): self.price[key] = int(old) * 100
 """
-EUROS = f"""{CENTS % "euros"}
-        @migration("cents")
+EUROS = f"""{CENTS}
+        @migration("cents", fills="euros")
         def to_euros(self, key: str, old: float): self.price[key] = old / 100
 """
 
@@ -506,9 +508,9 @@ def test_a_chain_that_skips_a_migration_warns_until_it_is_edited(tmp_path, caplo
         "self.price[key] = int(old) * 100", "self.to_euros(key, int(old) * 100)"
     )
 
-    [warning] = other_than_no_fills(plan(shop(EUROS), tmp_path)["warnings"])
+    [warning] = plan(shop(EUROS), tmp_path)["warnings"]
     assert re.match("to_cents runs, but to_euros does not.*self.to_euros", warning)
-    assert not other_than_no_fills(plan(shop(calling), tmp_path)["warnings"])
+    assert not plan(shop(calling), tmp_path)["warnings"]
 
     caplog.clear()
     served(shop(EUROS), tmp_path)
@@ -516,9 +518,9 @@ def test_a_chain_that_skips_a_migration_warns_until_it_is_edited(tmp_path, caplo
 
 
 def test_a_migration_that_the_data_has_been_through_gives_no_warning(data):
-    moves = "@migration('visits')\n    def move(self, old: int): ..."
+    moves = "@migration('visits', fills=[])\n    def move(self, old: int): ..."
     served(edited(OLD, (VISITS, moves)), data)
-    new = edited(NEW, (VISITS, ""), (SPLIT, f"{SPLIT}    {moves}"), FILLS)
+    new = edited(NEW, (VISITS, ""), (SPLIT, f"{SPLIT}    {moves}"))
 
     assert not plan(new, data)["warnings"]
 
@@ -532,15 +534,12 @@ def test_data_that_is_older_than_the_migrated_field_gives_a_warning(tmp_path):
     assert not plan(later, tmp_path / "newer")["warnings"]
 
 
-def test_a_field_of_the_old_type_that_the_data_lacks_gives_a_warning(data, caplog):
-    new = edited(NEW, FILLS, ("street: str", "street: str; nmae: str = ''"))
+def test_a_field_of_the_old_type_that_neither_data_nor_class_has_is_refused(data):
+    misspelled = edited(NEW, ("street: str", "street: str; nmae: str = ''"))
+    added = [(f"{field}: str", f"{field}: str; nick: str = ''") for field in ("name", "street")]
 
-    [warning] = plan(new, data)["warnings"]
-    caplog.clear()
-    served(new, data)
-
-    assert "the data has no customers.nmae" in warning
-    assert warning in caplog.messages
+    assert "nor Customer has customers.nmae" in refusal(misspelled, data, SchemaError)
+    assert served(edited(NEW, *added), data, ask=ADDRESSES) == BOTH
 
 
 def test_a_failure_has_its_line_and_no_value(data, caplog):
@@ -555,7 +554,7 @@ def test_a_failure_has_its_line_and_no_value(data, caplog):
 def test_plan_warns_if_a_migration_reads_a_secret_string_of_pydantic(tmp_path):
     records = "from pydantic import SecretStr"
     served(shop("a: list[SecretStr]", records), tmp_path)
-    new = shop("@migration('a')\n        def move(self, old: SecretStr): ...", records)
+    new = shop("@migration('a', fills=[])\n        def move(self, old: SecretStr): ...", records)
 
     assert "move reads a Secret" in plan(new, tmp_path)["warnings"][-1]
 
@@ -576,7 +575,10 @@ def test_a_rollback_is_told_that_the_way_back_has_ended(data):
 
 def test_each_field_with_a_shared_record_gets_a_migration(tmp_path):
     archive = VISITS, "archive: list[Customer]"
-    empty = SPLIT, f"{SPLIT}    @migration('archive.street')\n    def drop(self, old: Old): ..."
+    empty = (
+        SPLIT,
+        f"{SPLIT}    @migration('archive.street', fills=[])\n    def drop(self, old: Old): ...",
+    )
     served(edited(OLD, archive), tmp_path, f"{FILL}\nself.archive.append(Customer('a', 'b'))")
 
     text = refusal(edited(NEW, archive), tmp_path, SchemaError)
@@ -587,7 +589,7 @@ def test_each_field_with_a_shared_record_gets_a_migration(tmp_path):
 
 def test_the_migrations_of_parts_run_in_the_order_of_the_bases(data):
     part = """class {0}(Part):
-    @migration("visits")
+    @migration("visits", fills=[])
     def {0}(self, old: int): RUNS.append("{0}")\n"""
     bases = "class Shop(", f"{part.format('A')}{part.format('B')}class Shop(A, B, "
 
@@ -599,7 +601,7 @@ def test_the_migrations_of_parts_run_in_the_order_of_the_bases(data):
 @pytest.mark.parametrize("timer", ["call_at(self.now + timedelta(1)", "call_later(timedelta(1)"])
 async def test_a_timer_of_a_migration_counts_from_the_deploy(tmp_path, timer):
     sets = f"self.{timer}, Shop.do, 'self.visits += 1'); len(RUNS) == 1 and CLOCK.advance(1e6)"
-    old, new = edited(OLD).Shop, edited(NEW, (MOVE, sets))
+    old, new = edited(OLD).Shop, edited(NEW, FILLS_NOTHING, (MOVE, sets))
     new.CLOCK = clock = ManualClock()  # Days pass between the check and the commit.
 
     def node_of(machine):

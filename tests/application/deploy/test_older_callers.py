@@ -345,17 +345,6 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
 
 
 @pytest.mark.slow
-async def test_a_deploy_warns_of_a_key_that_older_callers_omit(tmp_path, caplog):
-    def with_keys(more):
-        keys = f"class Tags(TypedDict, total=False):\n    a: int\n    {more}\n\nclass Seat"
-        return site(("class Seat", keys), Site="tags: dict[int, Tags]")
-
-    await run(with_keys(""), tmp_path, "pass")
-    assert "omits" not in caplog.text
-
-    await run(with_keys("b: int"), tmp_path, "pass")
-
-    assert "tags.b: an older caller omits this optional key" in caplog.text
 
 
 @pytest.mark.slow

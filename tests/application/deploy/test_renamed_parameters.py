@@ -1,27 +1,17 @@
-"""The warning about stored timers that pass an argument to a parameter of another name."""
-
-import json
-import logging
-import threading
+"""Stored timers whose command has got other names for its parameters."""
 
 import pytest
 from support.applications import builder, program
-from support.cli import cli_async
-from support.migrations import deployed, rows_of, served, shop
-from support.shared_nodes import Cluster
-from support.virtual_time import VirtualStore
+from support.migrations import plan, served, shop
 
-from dengine_sm import ManualClock, connect_async
-from dengine_sm.application._model.timer_records import TimerCall
-from dengine_sm.application._model.timers import Timers
+from dengine_sm import ManualClock
+from dengine_sm.application._model import timers
+from dengine_sm.application.failures import SchemaError
 
 CENTS = "id: int, cents: int"
 EUROS = "id: int, euros: int"
 SET = "self.call_later(timedelta(days=1), Shop.fee, 7, 500)\n"
-WARNING = (
-    "fee: 2 stored timers pass 'cents' to 'euros', by position. Keep the command's parameters "
-    "until its timers have run or are cancelled, and add a new command for the new parameters"
-)
+DAY_S = 24 * 3600
 
 
 def release(parameters, more=""):
@@ -34,141 +24,93 @@ def release(parameters, more=""):
     )
 
 
-def warned(code, rows):
-    return [one.partition(", by position")[0] for one in deployed(code, rows).warnings]
+def with_commands(*names):
+    return "".join(f"\n        @command\n        def {name}(self) -> None: ..." for name in names)
 
 
 @pytest.fixture
-def log(caplog):
-    caplog.set_level(logging.WARNING, "dengine_sm")
-    return lambda: [one for one in caplog.messages if one.startswith("fee:")]
+def run(tmp_path):
+    """Return a function that starts a release, lets some days pass, and returns the fees run."""
+    clock = ManualClock()
+
+    async def run(code, do="", days=0):
+        async with builder(code.Shop, tmp_path).clock(clock).build() as node:
+            clock.advance(days * DAY_S)
+            await node.execute(code.Shop.do, do)
+        return code.RUNS
+
+    return run
 
 
 @pytest.mark.parametrize(
-    ("parameters", "passed"),
+    ("parameters", "others"),
     [
-        (CENTS, ""),
-        (f"{CENTS}, note: str = ''", ""),
-        ("cents: int, id: int", ""),
-        ("id: int, tax: int = 0, cents: int = 0", ""),
-        ("id: int, cents: float", ""),
-        ("id: int, euros: str", ""),  # The deploy is refused.
-        ("id: int, euros: float", "'cents' to 'euros'"),
-        ("id: int, tax: int = 0, amount: int = 0", "'cents' to 'tax'"),
-        ("cents: int, invoice: int", "'id' to 'cents' and 'cents' to 'invoice'"),
+        ("cents: int, id: int", {}),
+        ("id: int, cents: float", {}),
+        ("id: int, euros: int = 0, cents: int = 0", {"euros": 0}),
     ],
 )
-def test_only_an_argument_that_gets_another_name_gives_a_warning(parameters, passed):
-    observed = warned(release(parameters), rows_of(release(CENTS), SET))
+async def test_a_timer_finds_its_parameters_by_name(run, parameters, others):
+    await run(release(CENTS), SET)
 
-    assert [f"fee: 1 stored timer passes {passed}"] * bool(passed) == observed
-
-
-def test_a_new_version_gets_the_arguments_by_position():
-    old = release(CENTS)
-    new = program(
-        f"""
-        from {old.__name__} import Shop as First
-        class Shop(First, version=2):
-            @command
-            def fee(self, cents: int, id: int) -> None: ...
-        """
-    )
-
-    [warning] = warned(new, rows_of(old, SET))
-
-    assert warning.endswith("'id' to 'cents' and 'cents' to 'id'")
+    assert await run(release(parameters), days=2) == [{"id": 7, "cents": 500, **others}]
 
 
-def test_counts_the_timers_of_all_releases_until_they_are_gone():
-    rows = rows_of(release(CENTS), SET)
-    for parameters in (f"{CENTS}, note: str = ''", EUROS):
-        found = deployed(release(parameters), rows)
-        found.machine.do(SET)
-        rows = found.rows
-    last = release(f"{EUROS}, note: str = ''")
+@pytest.mark.parametrize(
+    "parameters", [EUROS, "id: int, tax: int = 0, amount: int = 0", "cents: int, invoice: int"]
+)
+async def test_a_rename_is_refused_until_the_timers_have_run(run, parameters):
+    await run(release(CENTS), SET)
 
-    assert deployed(last, rows).warnings == [WARNING]
-    assert "fee: 1 stored timer passes 'euros' to 'cents'" in warned(release(CENTS), rows)
-    found.machine.do("del self.timers[1], self.timers[2]")
-    assert warned(last, found.rows) == []
-
-
-def test_counts_failed_retried_and_quarantined_timers():
-    old = release(CENTS).Shop()
-    old.do(SET * 3)
-    timers = old.__scope__.timers
-    for number in (1, 2):
-        call = timers.pop(number).call
-        timers.crashed.add(number, call, timers.signatures[TimerCall.of(call).signature_id], "", 0)
-    timers.retry(2)
-    timers.park(3, type(old))
-
-    [warning] = deployed(release(EUROS), old.__scope__.commit()).warnings
-
-    assert "3 stored timers pass 'cents' to 'euros', by position (1 failed, " in warning
-
-
-def test_a_migration_may_replace_the_timers(tmp_path, log):
-    old = release(CENTS, "gone: int = 0")
-    new = release(
-        EUROS,
-        f"""@migration("gone", fills=[])
-        def renew(self, old: int): self.timers.clear(); {SET}""",
-    )
-
-    served(old, tmp_path, SET)
-    served(new, tmp_path)
-
-    assert warned(new, rows_of(old, SET)) == log() == []
-
-
-async def test_plan_and_the_log_warn_before_overdue_timers_run(tmp_path, log):
-    old = release(CENTS).Shop
-    new = release(EUROS)
-    async with builder(old, tmp_path).clock(ManualClock(1000)).build() as node:
-        await node.execute(old.do, SET.replace("call_later(", "call_at(self.now + ") * 2)
-    words = "plan", "--machine", f"{new.__name__}:Shop", "--target", str(tmp_path), "--json"
-
-    planned = await cli_async(*words, "--fail-on-warning", code=1)
     for _ in range(2):
-        async with connect_async(new.Shop, tmp_path) as db, db.serve():
-            await db.execute(new.Shop.do, "")
+        with pytest.raises(SchemaError, match=r"no longer has\nAccept both names"):
+            await run(release(parameters))
 
-    assert json.loads(planned.stdout)["warnings"] == log() == [WARNING]
-    assert new.RUNS == [{"id": 7, "euros": 500}] * 2
-    await cli_async(*words, "--fail-on-warning")
-
-
-async def test_a_start_counts_the_timers_outside_the_event_loop(tmp_path, log, monkeypatch):
-    old = release(CENTS).Shop
-    async with builder(old, tmp_path).build() as node:
-        await node.execute(old.do, SET * 2)
-    count = Timers.counts_by_signature
-    threads = []
-
-    def watched(timers):
-        threads.append(threading.current_thread())
-        return count(timers)
-
-    monkeypatch.setattr(Timers, "counts_by_signature", watched)
-    async with builder(release(EUROS).Shop, tmp_path).build():
-        assert log() == [WARNING]
-
-    [thread] = threads
-    assert thread is not threading.current_thread()
+    assert await run(release(CENTS), days=2) == [{"id": 7, "cents": 500}]
+    assert await run(release(parameters)) == []
 
 
-@pytest.mark.usefixtures("virtual_time")
-async def test_the_new_node_of_a_cluster_warns_once(tmp_path, log):
-    old = release(CENTS).Shop
-    new = release(EUROS).Shop
+async def test_a_new_version_gets_the_arguments_by_name(run):
+    def version_2(parameters):
+        return program(f"""
+            from {old.__name__} import Shop as First, RUNS
+            class Shop(First, version=2):
+                @command
+                def fee(self, {parameters}) -> None: RUNS.append(id)
+        """)
 
-    async with Cluster(tmp_path, VirtualStore) as cluster:
-        first = await cluster.start(old)
-        await first.execute(old.do, SET * 2)
-        second = await cluster.start(new)
-        await first.stop()
-        await second.execute(new.do, "")
+    await run(old := release(CENTS), SET)
 
-    assert log() == [WARNING]
+    with pytest.raises(SchemaError, match="Accept both names"):
+        await run(version_2(EUROS))
+    assert await run(version_2("cents: int, id: int"), days=2) == [7]
+
+
+@pytest.mark.parametrize("added", ["", "a", "ab"])
+async def test_timers_that_an_earlier_rename_has_left_wait(run, monkeypatch, added):
+    await run(release(CENTS), SET)
+    with monkeypatch.context() as patch:
+        patch.setattr(timers, "_renaming_in", lambda *_: "")  # As in release 0.14.0.
+        await run(release(EUROS))
+
+    assert await run(release(EUROS, with_commands(*added)), days=2) == []
+    assert await run(release(f"{EUROS}, note: str = ''", with_commands(*"cde")), days=1) == []
+
+    both = release("id: int, cents: int = 0, euros: int = 0")
+    assert await run(both, days=1) == [{"id": 7, "cents": 500, "euros": 0}]
+
+
+def test_a_migration_has_to_replace_the_timers(tmp_path):
+    def migrating(code):
+        method = f'@migration("gone", fills=[])\n        def renew(self, old: int): {code}'
+        return release(EUROS, method)
+
+    served(release(CENTS, "gone: int = 0"), tmp_path, SET)
+    keeping, replacing = migrating("pass"), migrating(f"self.timers.clear(); {SET}")
+
+    assert "will pass 'cents'" in plan(keeping, tmp_path, code=1)["problems"][0]
+    with pytest.raises(SchemaError, match="Accept both names"):
+        served(keeping, tmp_path)
+
+    plan(replacing, tmp_path, "--fail-on-warning")
+    served(replacing, tmp_path)

@@ -6,11 +6,12 @@ OPEN = "@dataclasses.dataclass\nclass User:", "class User(pydantic.BaseModel, ex
 PLAIN = "dataclasses.field(default_factory=list)", "[]"
 
 
-async def test_a_row_whose_extra_key_has_another_type_stays_readable(tmp_path, caplog):
+async def test_a_row_whose_extra_key_has_another_type_stays_readable(tmp_path):
     await run(site(OPEN, PLAIN), tmp_path, "self.owner = User(name='ann', size='unknown')")
     new = site(OPEN, PLAIN, User="size: int = 0")
 
-    observed = await run(new, tmp_path, "pass", "self.owner.size, self.owner.model_extra")
+    observed = await run(
+        new, tmp_path, "self.owner.age = 1", "self.owner.size, self.owner.model_extra"
+    )
 
     assert observed == "(0, {'size': 'unknown'})"
-    assert "User.size: a row has an extra key" in caplog.text

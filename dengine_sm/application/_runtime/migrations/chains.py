@@ -61,8 +61,8 @@ def skipped(
 ) -> Iterator[str]:
     """Yield a warning for each skipped migration that fills a whole field which `method` fills too.
 
-    That is no error, because independent migrations may fill one field. If the data has been through
-    a drop or a migration, it may have been created by a class that had the skipped one.
+    That is no error, because independent migrations may fill one field. Data that has been through
+    a drop or a migration gets no warning, because a class with the skipped one may have created it.
     """
     for later in () if old.has_drops else uncalled:
         shares_field = any("." not in place for place in {*method.fills} & {*later.fills})
