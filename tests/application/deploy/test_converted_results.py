@@ -62,7 +62,7 @@ def test_an_answer_has_a_tombstone_for_the_field_of_each_earlier_version(dropped
     invoice = newer().take()
     answer = newer.take.answer(invoice)
 
-    with pytest.raises(TypeError, match="Euros.amount: a migration has moved this field"):
+    with pytest.raises(TypeError, match=r"Euros\.amount: a migration has moved this field"):
         decode_answer(code.First.take.result_type, decode_any(answer)[1])
     assert decode_answer(newer.take.result_type, decode_any(answer)[1]) == invoice
 
@@ -71,7 +71,7 @@ def test_an_old_caller_is_refused_after_its_class_was_deleted():
     old, new = program(RELEASES % "").First, program(ALONE)
     answer = new.Second.take.answer(new.Cents(2950))
 
-    with pytest.raises(UnreadableResult, match="version 2 has no Euros.amount"):
+    with pytest.raises(UnreadableResult, match=r"version 2 has no Euros\.amount"):
         result_of(old.take, ApplyResult(1, Outcome.APPLIED, answer))
 
 

@@ -82,7 +82,7 @@ def test_the_items_of_a_set_get_values_and_old_code_cannot_add_one():
     found = after_deploy(new, old, "self.users = {*map(User, 'abc')}")
 
     assert_own_and_stable(found, "[user.token for user in self.users if user in self.users]")
-    with pytest.raises(CommandFailed, match="lacks the field User.token"):
+    with pytest.raises(CommandFailed, match=r"lacks the field User\.token"):
         deployed(old, found.rows).machine.do("self.users.add(User('d'))")
 
 
@@ -207,7 +207,7 @@ async def test_the_hosts_of_a_rolling_deploy_have_the_same_values(tmp_path):
         await behind.execute(old.do, FILL)
         first, second = await cluster.start(new), await cluster.start(new)
         await behind.execute(old.do, "self.users[0].name = 'a'")
-        with pytest.raises(CommandFailed, match="lacks the field User.token"):
+        with pytest.raises(CommandFailed, match=r"lacks the field User\.token"):
             await behind.execute(old.do, "self.users.add(User())")
 
         tokens = await first.query(new.ask, TOKENS)

@@ -41,7 +41,7 @@ async def put(node, caller, *args, lists_keys=True):
 async def test_an_older_caller_may_do_anything_but_erase_the_key(service, lists_keys):
     old, new, node = service
 
-    with pytest.raises(CommandFailed, match="its caller lacks the field User.nick"):
+    with pytest.raises(CommandFailed, match=r"its caller lacks the field User\.nick"):
         await put(node, old, 1, {"name": "x"}, lists_keys=lists_keys)
     for key in 2, 3:
         await put(node, old, key, {"name": "x"}, lists_keys=lists_keys)
