@@ -218,7 +218,7 @@ def test_an_unedited_chain_is_refused(data):
 
 
 def test_a_unique_index_that_the_migration_has_used_is_still_checked(data):
-    new = shop(MERGED.replace("int(old[0])", "0"), MERGED_RECORDS)
+    new = shop(MERGED.replace(".number = int(old[0])", " = self.customers[key]"), MERGED_RECORDS)
 
     assert "does not fit the index 'number'" in refusal(new, data, SchemaError)
 
