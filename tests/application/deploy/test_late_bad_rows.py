@@ -15,7 +15,7 @@ from dengine_sm.application._model.scope import BareScope
 from dengine_sm.application.failures import ConversionFailed
 
 FILLS = (
-    ('"customers.street"', '"customers.street", fills="customers.road"'),
+    ('fills="addresses"', 'fills="customers.road"'),
     ("name: str", "name: str; road: str"),
     (MOVE, "self.customers[key].road = old.street"),
 )

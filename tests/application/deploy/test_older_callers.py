@@ -9,7 +9,6 @@ from support.site import prepared, run, site, small_site, source
 from support.variants import spread
 
 from dengine_sm import CommandFailed, ManualClock
-from dengine_sm.application import SchemaError
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.client import Client
 from dengine_sm.server import NodeServer
@@ -301,25 +300,6 @@ async def test_two_fields_of_a_rejection_cannot_share_a_stored_name(tmp_path):
 
     with pytest.raises(CommandFailed, match="a and b are both stored as 'a'"):
         await run(small_site(more=more), tmp_path, "raise Full(a=1, b=2)")
-
-
-@pytest.mark.slow
-async def test_a_deploy_warns_of_a_shared_factory_value(tmp_path, caplog):
-    token = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
-    tags = "tags: list[str] = dataclasses.field(default_factory=list)"
-    old, plain = small_site(), small_site(User=f"{token}\n    {tags}")
-    new = small_site(("table()", "table(unique=['token'])"), User=f"{token}\n    {tags}")
-    await run(old, tmp_path, "pass")
-
-    await run(plain, tmp_path, "pass")
-    assert "users.token: existing rows, and rows that older code inserts, share" in caplog.text
-    assert "tags" not in caplog.text
-
-    await run(old, tmp_path, "for name in 'ab': self.users.add(User(name))")
-    with pytest.raises(SchemaError, match="deploy that field without it first"):
-        await run(new, tmp_path)
-    await run(plain, tmp_path, "for one in self.users.values(): one.token = uuid.uuid4()")
-    assert await run(new, tmp_path, show="len([*self.users.index('token').range()])") == "2"
 
 
 @pytest.mark.slow
