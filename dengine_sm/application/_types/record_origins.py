@@ -78,7 +78,6 @@ class OlderArguments(list[Any]):
     """The optional keys of a `TypedDict` that the caller does not know, and must not erase."""
 
 
-
 def arguments_in(
     decode: Callable[[list[Any]], Sequence[Any]],
     values: list[Any],

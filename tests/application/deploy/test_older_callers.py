@@ -325,8 +325,6 @@ async def test_a_rollback_restores_the_sort_order_beside_an_addition(tmp_path, n
 
 
 @pytest.mark.slow
-
-
 @pytest.mark.slow
 async def test_an_older_client_keeps_a_newer_field(tmp_path):
     old, new = await releases(tmp_path)
