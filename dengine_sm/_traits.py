@@ -31,13 +31,11 @@ class Traits:
 
     That holds for custom state machines; see NODE-9 and NODE-11.
     """
-    is_strict: bool = False
     schema: Callable[[], bytes] = bytes
     """A function that returns a digest of the layout of the machine's data, for `auto_restore`."""
 
 
 CUSTOM = Traits(MachineKind.CUSTOM, is_versioned_by_node=True)
-STRICT_CUSTOM = attrs.evolve(CUSTOM, is_strict=True)
 
 
 def traits_of(machine: object) -> Traits:

@@ -20,7 +20,7 @@ from dengine_sm._simple.definition import (
     violation,
 )
 from dengine_sm._simple.runner import Runner
-from dengine_sm._traits import STRICT_CUSTOM
+from dengine_sm._traits import CUSTOM
 from dengine_sm.contract import BaseStateMachine, PlainStateMachine, Survives
 from dengine_sm.errors import QueryError
 
@@ -129,7 +129,7 @@ class PlainAdapter(Adapter):
         PluginError: the class has mistakes.
     """
 
-    __traits__ = STRICT_CUSTOM
+    __traits__ = CUSTOM
     query = Adapter.handle_query  # for `Node.query` with bytes
 
     def __init__(self, cls: type, directory: Path, create: Callable[[Path], object]) -> None:

@@ -69,8 +69,8 @@ class CustomSender(Sender):
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Make one attempt to open sessions for this process's version of the machine.
 
-        A node whose machine is strict may refuse that version. The outcomes are then errors that
-        say which side has to be upgraded.
+        The node may refuse that version. The outcomes are then errors that say which side has to
+        be upgraded.
         """
         # `IS_CUSTOM` is an envelope without a command. It makes the primary worker's `commit_here`
         # treat the batch as one that manages sessions.

@@ -159,7 +159,7 @@ def not_deployed(own: str, deployed: str) -> ConfigError:
 
 
 def other_version(own: str, deployed: str) -> DEngineError:
-    """Return the error for a process whose commands a strict custom machine has refused.
+    """Return the error for a process whose commands a custom machine has refused.
 
     The process has the version `own`, and the service runs `deployed`. The error says which of the
     two has to be upgraded.

@@ -1,6 +1,6 @@
 """Encodes the request for a session of a custom machine, and the node's refusal of that request.
 
-The request names its sender's version, so that a strict node can refuse another version.
+The request names its sender's version, so that the node can refuse another version.
 
     request    an envelope with session id 0 and sequence number 0, whose command is the bytes
                `_SPEAKS` followed by a CBOR list of formats

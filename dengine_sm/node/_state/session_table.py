@@ -15,9 +15,9 @@ sequence number. The second has the remembered results, each with the log index 
 The table's clock adds up the steps of the log's elapsed time between envelopes. A session expires
 after an idle hour on that clock, and the 65,537th session evicts the least recently used one.
 
-The version entry of a strict class closes all sessions, so that the commands which are still on
-their way never reach the new code. The last field names that version, so that a repeated entry
-closes none. It is absent without such an entry.
+A version entry closes all sessions, so that the commands which are still on their way never reach
+the new code. The last field names that version, so that a repeated entry closes none. It is absent
+without such an entry, and after a lenient one; see `log/_version_entries.py`.
 
 A retry, and the entry that opens a session, reach the machine as entries without data. The table is
 saved with each snapshot, so it survives restarts, backups and `cluster seed`. After `recover` from
@@ -70,8 +70,8 @@ class SessionTable:
     """Keeps the highest sequence number of each session, and the result of that command.
 
     Args:
-        packed: what `pack` returned. It is empty if the log has had no envelope, and no upgrade to
-            a strict class.
+        packed: what `pack` returned. It is empty if the log has had no envelope, and no version
+            entry that closes sessions.
     """
 
     def __init__(self, packed: bytes = b"") -> None:
@@ -90,14 +90,9 @@ class SessionTable:
         self._results_bytes = 0
 
         self.strict_version: str = fields[5] if len(fields) > 5 else ""
-        """The `snapshot_format` to which the log was last upgraded, if the machine of that upgrade
-        has `strict=True`; otherwise empty. Such an upgrade closes all sessions, and this value
-        keeps a repeated entry for the same upgrade from closing them again.
-        """
-        self._inherited: dict[int, str] = {}
-        """Maps the id of each session that was open at the last upgrade to the machine's version
-        before that upgrade. It is used only to warn that a client with old code still sends
-        commands.
+        """The `snapshot_format` to which the log was last upgraded; empty if it never was, or by a
+        lenient entry. An upgrade closes all sessions, and this value keeps a repeated entry for the
+        same upgrade from closing them again.
         """
 
         for session_id, sequence, index, outcome, value in fields[4]:
@@ -160,7 +155,7 @@ class SessionTable:
             self._results_bytes = 0
             self._sessions.clear()
             self._results.clear()
-        elif change.leaves(self.strict_version):
+        elif change.leaves(self.strict_version):  # a lenient `version/1`, without `strict/1`
             self.strict_version = ""
 
     def has_not_run(self, command: bytes) -> bool:
@@ -173,25 +168,6 @@ class SessionTable:
             return False
         session_id, sequence, _ = command.unwrap()
         return not sequence or sequence > self._sessions.get(session_id, (sequence, 0))[0]
-
-    def inherit_from(self, format: str) -> None:
-        """At an upgrade, remember that the open sessions belong to the previous version, `format`.
-
-        `earlier_sender` uses this to notice clients that still run the old code.
-        """
-        self._inherited = dict.fromkeys(self._sessions, format)
-
-    def earlier_sender(self, verdicts: list[Verdict]) -> str | None:
-        """Detect a command from a session that was opened before the last upgrade.
-
-        If `verdicts` has such a command, return the version from before the upgrade, for a warning.
-        Otherwise return None. A version is returned only once for each upgrade.
-        """
-        for _, session_id, _, kind in verdicts if self._inherited else ():
-            if kind == "first" and (format := self._inherited.get(session_id)) is not None:
-                self._inherited.clear()
-                return format
-        return None
 
     def _expire(self, elapsed_ms: int) -> None:
         # The table's clock advances only by the forward steps of the log's elapsed time, because

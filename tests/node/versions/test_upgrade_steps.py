@@ -19,12 +19,11 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm._base.clock import SystemClock
-from dengine_sm._traits import STRICT_CUSTOM
 from dengine_sm.config import NodeSection
 from dengine_sm.errors import CommitLogError, UpgradeRequiredError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._outage import REJOIN_S
-from dengine_sm.log._version_entries import Change, change_in, first_change
+from dengine_sm.log._version_entries import Change, change_in, first_change, version_entry
 from dengine_sm.log.contract import Batch
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.proposer import Proposer
@@ -294,7 +293,7 @@ async def test_a_temporary_node_leaves_the_handover_to_a_host(host):
     assert await total(await starting) == 5000
 
 
-async def test_a_command_in_flight_at_a_strict_upgrade_is_known_not_to_have_run(host):
+async def test_a_command_in_flight_at_an_upgrade_is_known_not_to_have_run(host):
     async def on_its_way(_):
         pass
 
@@ -303,7 +302,7 @@ async def test_a_command_in_flight_at_a_strict_upgrade_is_known_not_to_have_run(
     core_of(old).log.append = on_its_way
     late = asyncio.create_task(core_of(old).propose_envelope(Envelope.of(session_id, 1, b"1")))
 
-    await host("new", in_memory(2, __traits__=STRICT_CUSTOM))
+    await host("new", in_memory(2))
 
     with pytest.raises(NotRunningError, match=r"needs the upgrade.*nothing changed"):
         await late
@@ -522,7 +521,7 @@ async def test_a_repeated_version_entry_neither_delays_a_host_nor_replaces_the_n
     await second.propose(b"5000")
     waiting = calls_of("wait_for_handover")
     batch = Batch()
-    batch.add_many([Change("wallet/1", "wallet/2").pack()]).cancel()
+    batch.add_many([version_entry("wallet/1", "wallet/2")]).cancel()
 
     await core_of(second).log.append(batch)
     await second.propose(b"5000")
@@ -540,7 +539,7 @@ async def test_no_handover_is_awaited_at_a_repeated_version_entry(host, monkeypa
     second = await host("second", in_memory(2, accepts=lambda *_: True))
     await second.propose(b"5000")
     batch = Batch()
-    batch.add_many([Change("wallet/1", "wallet/2").pack()]).cancel()
+    batch.add_many([version_entry("wallet/1", "wallet/2")]).cancel()
     await core_of(second).log.append(batch)
     await second.propose(b"5000")
 

@@ -15,7 +15,7 @@ from dengine_sm._admin import recover
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import SnapshotError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._embedded.writer import FileLog
-from dengine_sm.log._version_entries import Change, escape
+from dengine_sm.log._version_entries import escape, version_entry
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._upgrade import Upgrade
@@ -220,7 +220,7 @@ async def test_a_log_that_knows_only_bytes_carries_versions(tmp_path):
 
 
 async def test_no_command_is_taken_for_a_version_entry(tmp_path):
-    forged = bytes(Change("counter/1", "counter/9").pack())
+    forged = bytes(version_entry("counter/1", "counter/9"))
 
     async with node_of(InMemory, tmp_path) as node:
         for command in (forged, *escape([forged])):
