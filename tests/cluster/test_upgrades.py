@@ -17,11 +17,13 @@ pytestmark = pytest.mark.slow
 APP = """
 import itertools, json, threading, time
 from pathlib import Path
-from dengine_sm import Rejected, SimpleStateMachine
+from dengine_sm import ApplyResult, BaseStateMachine, LogId, Outcome, Rejected, SimpleStateMachine
+from dengine_sm.errors import NotRunningError
+from dengine_sm.snapshots import checksum_of
 
-class App(SimpleStateMachine{strict}):
+class Rules:
     snapshot_format, readable_formats, same_commands_as = "app/{version}", ["app/1"], {same}
-    needs_serve = has_reproducible_snapshots = True
+    has_reproducible_snapshots = True
 
     def __init__(self):
         self.rows = []
@@ -40,7 +42,7 @@ class App(SimpleStateMachine{strict}):
 
     def load(self, path):
         self.rows = json.loads(path.read_bytes())
-
+{definition}
 is_over, writers, numbers = threading.Event(), [], itertools.count()
 
 def write(db, verb):
@@ -67,10 +69,65 @@ def end():
         one.join()
 """
 
+DEFINITIONS = {
+    "four methods": """
+class App(Rules, SimpleStateMachine):
+    pass
+""",
+    "with keywords": """
+class App(Rules, SimpleStateMachine, strict=True):
+    needs_serve = True
+""",
+    "twenty methods": """
+class App(Rules, BaseStateMachine):
+    __init__, handle_query = BaseStateMachine.__init__, Rules.query
+    last = None
 
-def app(version, *, is_strict=True, verbs=(b"app/1", b"app/2"), same=(), stamp="self.entry.format"):
-    strict = ", strict=True" if is_strict else ""
-    return APP.format(version=version, strict=strict, verbs=verbs, same=same, stamp=stamp)
+    def start(self):
+        self.rows, self.last = [], LogId(0, 0)
+
+    def stop(self):
+        self.last = None
+
+    def last_applied(self):
+        if self.last is None:
+            raise NotRunningError("the machine is stopped")
+        return self.last
+
+    async def apply_chunk(self, chunk):
+        results = []
+        for entry in chunk:
+            self.entry = entry
+            try:
+                value = self.apply(entry.data) if entry.data else None
+                results.append(ApplyResult(entry.index, Outcome.APPLIED, value))
+            except Rejected:
+                results.append(ApplyResult(entry.index, Outcome.REJECTED))
+        self.last = LogId(chunk[-1].term, chunk[-1].index)
+        return results
+
+    def get(self, key):
+        return None
+
+    def len(self):
+        return len(self.rows)
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        self.save(new_snapshot_dir / "rows")
+        return checksum_of(new_snapshot_dir)
+
+    async def apply_snapshot_from_file(self, metadata, snapshot_path):
+        self.load(snapshot_path / "rows")
+        self.last = metadata.last_included
+""",
+}
+
+
+def app(
+    version, kind="four methods", *, verbs=(b"app/1", b"app/2"), same=(), stamp="self.entry.format"
+):
+    definition = DEFINITIONS[kind]
+    return APP.format(version=version, definition=definition, verbs=verbs, same=same, stamp=stamp)
 
 
 class Host:
@@ -125,25 +182,25 @@ def released(tmp_path_factory):
     "programs", usually(["directory", *LOGS], "directory", "postgres", "peers"), indirect=True
 )
 def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(programs, released):  # noqa: F811
-    hosts = {name: Host(programs, name, app(1), "app/1", released).wait_for() for name in "ab"}
+    source = app(1, "with keywords")
+    hosts = {name: Host(programs, name, source, "app/1", released).wait_for() for name in "ab"}
 
     for python in [sys.executable], released:
         for name in hosts:
             hosts[name].wait_for().stop()
-            hosts[name] = Host(programs, name, app(1), "app/1", python).wait_for()
+            hosts[name] = Host(programs, name, source, "app/1", python).wait_for()
 
     assert final_rows(programs, hosts.values())
     assert {*outcomes(programs).values()} == {"done"}
 
 
+@pytest.mark.parametrize("kind", usually(["four methods", "twenty methods"], "twenty methods"))
 @pytest.mark.parametrize("seed", range(EFFORT))
 @pytest.mark.parametrize("programs", usually(LOGS, "peers"), indirect=True)
-def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # noqa: F811
+def test_an_upgrade_under_kills(programs, released, seed, kind):  # noqa: F811
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
-    old = {
-        one: Host(programs, one, app(1, is_strict=False), "app/1", pythons[one]) for one in "abc"
-    }
+    old = {one: Host(programs, one, app(1, kind), "app/1", pythons[one]) for one in "abc"}
     for host in old.values():
         host.wait_for()
 
@@ -151,10 +208,10 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # 
     for name, host in old.items():
         (host.program.kill if name == "a" or rng.random() < 0.5 else host.stop)()
         if name == doomed:  # before, during or after its change of the version
-            victim = Host(programs, name, app(2), "app/2")
+            victim = Host(programs, name, app(2, kind), "app/2")
             victim.program(f"time.sleep({rng.uniform(0, 2)})")
             victim.program.kill()
-        new.append(Host(programs, name, app(2), "app/2").wait_for())
+        new.append(Host(programs, name, app(2, kind), "app/2").wait_for())
         if name == "a":
             old["c"].wait_for("UpgradeRequiredError", 1)
 
@@ -162,17 +219,34 @@ def test_an_upgrade_to_a_strict_class_under_kills(programs, released, seed):  # 
     assert {(sent, run) for sent, _, run in rows} == {("app/1", "app/1"), ("app/2", "app/2")}
 
 
+@pytest.mark.parametrize("kind", ["four methods", "twenty methods"])
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
-def test_a_strict_worker_refuses_the_old_ones_of_both_releases(programs, released):  # noqa: F811
-    earlier = Host(programs, "a", app(1, is_strict=False), "app/1", released).wait_for()
-    old = Host(programs, "b", app(1), "app/1").wait_for()
+def test_a_new_worker_refuses_the_old_ones_of_both_releases(programs, released, kind):  # noqa: F811
+    earlier = Host(programs, "a", app(1, kind), "app/1", released).wait_for()
+    old = Host(programs, "b", app(1, kind), "app/1").wait_for()
     earlier.wait_for()
 
-    new = Host(programs, "c", app(2), "app/2").wait_for()
+    new = Host(programs, "c", app(2, kind), "app/2").wait_for()
     earlier.wait_for("UpgradeRequiredError")
     old.wait_for("UpgradeRequiredError")
 
     assert all(sent == run for sent, _, run in final_rows(programs, [new]))
+
+
+@pytest.mark.parametrize("kind", usually(["four methods", "twenty methods"], "twenty methods"))
+@pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
+def test_the_last_release_serves_beside_this_one_after_an_upgrade(programs, released, kind):  # noqa: F811
+    """The last release would have written a lenient entry, but follows the one in the log."""
+    Host(programs, "a", app(1, kind), "app/1", released).wait_for().stop()
+    current = Host(programs, "b", app(2, kind), "app/2").wait_for()
+    earlier = Host(programs, "a", app(2, kind), "app/2", released).wait_for()
+
+    current.wait_for().stop()
+    earlier.wait_for()
+    current = Host(programs, "b", app(2, kind), "app/2")
+
+    assert final_rows(programs, [earlier, current])
+    assert {*outcomes(programs).values()} == {"done"}
 
 
 @pytest.mark.parametrize(

@@ -159,7 +159,7 @@ def test_an_earlier_class_that_always_raises_tests_nothing(tmp_path):
 
 @pytest.mark.parametrize("pattern", ["data", "data/snapshots/*"])
 def test_a_stored_snapshot_must_not_load_as_the_empty_state(pattern, tmp_path):
-    with connect(versions.First, tmp_path / "data") as first:
+    with connect(versions.First, tmp_path / "data").serve() as first:
         first.execute(b"open ann")
     path = max(tmp_path.glob(pattern))
 

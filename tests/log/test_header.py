@@ -38,7 +38,7 @@ class Novels(Machine, data_name="Books"):
     sold: int = 0
 
 
-class StrictBooks(Books):
+class MoreBooks(Books):
     pass
 
 
@@ -128,7 +128,7 @@ async def test_another_application_is_refused_without_a_trace(site, first, secon
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [(Books, Novels), (Books, StrictBooks), ("memory", "file")],
+    [(Books, Novels), (Books, MoreBooks), ("memory", "file")],
 )
 async def test_the_same_application_is_accepted_under_another_name(site, caplog, first, second):
     await site.start_and_stop(first)

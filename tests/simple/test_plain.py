@@ -99,7 +99,7 @@ async def totals(machine, directory):
 @pytest.mark.every_python
 def test_adding_or_dropping_the_base_class_keeps_the_data(tmp_path, caplog):
     for number, cls in enumerate([Based, Plain, Slotted, Model, Declared, Based], 1):
-        with connect(cls, tmp_path) as wallet:
+        with connect(cls, tmp_path).serve() as wallet:
             assert wallet.execute(b"2") == wallet.query(b"") == b"%d" % (2 * number)
 
     assert caplog.text == ""
@@ -221,8 +221,8 @@ async def test_a_class_that_resembles_the_other_kind_runs(tmp_path, cls):
         ({"readable_formats": "wallet/0"}, "readable_formats: expected a class attribute"),
         ({"__init__": lambda self, a, b: None}, "__init__: missing a required argument: 'a'"),
         (
-            {"__init__": lambda self: setattr(self, "needs_serve", True)},
-            "needs_serve: expected a class attribute",
+            {"__init__": lambda self: setattr(self, "has_reproducible_snapshots", True)},
+            "has_reproducible_snapshots: expected a class attribute",
         ),
         ({"__slots__": (), "seen": []}, "seen: all instances share this list"),
     ],
@@ -284,7 +284,7 @@ async def test_a_command_after_save_is_no_lost_attribute(tmp_path, caplog):
 def test_the_offline_commands_take_a_plain_class(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "plain_wallet", sys.modules[__name__])
     data, archive, machine = tmp_path / "data", tmp_path / "a.tar", "--machine=plain_wallet:Slotted"
-    with connect(Slotted, data) as wallet:
+    with connect(Slotted, data).serve() as wallet:
         wallet.execute(b"5")
 
     cli("call", "2", "--target", data, machine)
@@ -387,5 +387,5 @@ def test_an_annotation_may_name_what_only_a_type_checker_imports(tmp_path, monke
     monkeypatch.syspath_prepend(tmp_path)
 
     for machine in "lazy", __import__("dengine_sm_lazy").Plain:
-        with connect(machine, tmp_path / "data") as echo:
+        with connect(machine, tmp_path / "data").serve() as echo:
             assert echo.execute(b"a") == b"a"

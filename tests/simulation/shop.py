@@ -180,7 +180,7 @@ class Orders(Part):
         return [(one.name, one.state) for one in pending_tasks(self) if one.state != "failed"]
 
 
-_OPTIONS = {"strict": True, "data_name": "Shop", "key_retention": KEY_S * SECOND}
+_OPTIONS = {"data_name": "Shop", "key_retention": KEY_S * SECOND}
 
 
 class InEuros(Orders, Machine, **_OPTIONS):

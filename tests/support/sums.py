@@ -59,7 +59,7 @@ def dengine_sm_backends():
 
 
 if __name__ == "__main__":
-    with connect(Sum, sys.argv[1], host=True):
+    with connect(Sum, sys.argv[1]).serve():
         print("primary", flush=True)
         sys.stdin.read()
 

@@ -7,7 +7,7 @@ from dengine_sm import Rejected, SimpleStateMachine, connect
 
 
 class Till(SimpleStateMachine):
-    snapshot_format, needs_serve = "till/1", True
+    snapshot_format = "till/1"
     fee, total = 1, 0
 
     def apply(self, command):

@@ -13,7 +13,6 @@ from contextlib import ExitStack, suppress
 
 import pytest
 from connect.custom_connections import data as data
-from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
 from connect.election_clock import worker_state
 from support.polling import skip_time, until, until_async
@@ -67,9 +66,9 @@ def queue_of(connection):
 @pytest.mark.slow
 @pytest.mark.every_python
 @pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
-def test_a_blocking_query_times_out(data, gated, opened, monkeypatch, caller):
+def test_a_blocking_query_times_out(data, gated, served, monkeypatch, caller):
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
-    one = [opened(gated, data, timeout_s=0.1) for _ in range(2)][caller]
+    one = [served(gated, data, timeout_s=0.1) for _ in range(2)][caller]
 
     def succeeds():
         with suppress(ClientError):
@@ -85,7 +84,7 @@ def test_a_blocking_query_times_out(data, gated, opened, monkeypatch, caller):
 
 
 async def test_each_async_call_has_its_own_deadline(data, gated):
-    async with connect_async(gated, data) as one:
+    async with connect_async(gated, data).serve() as one:
         early = asyncio.create_task(one.query(b"wait"))
         await until_async(gated.entered.is_set)
         skip_time(20)
@@ -100,7 +99,7 @@ async def test_each_async_call_has_its_own_deadline(data, gated):
 
 
 async def test_a_cancelled_query_that_has_not_begun_is_skipped(data, gated):
-    async with connect_async(gated, data) as one:
+    async with connect_async(gated, data).serve() as one:
         queries = [asyncio.create_task(one.query(query)) for query in (b"wait", b"late")]
         await until_async(gated.entered.is_set)
 
@@ -113,12 +112,16 @@ async def test_a_cancelled_query_that_has_not_begun_is_skipped(data, gated):
 
 
 def test_a_connection_keeps_no_event_loop_alive(data):
+    async def serve():
+        await one.serve()
+
     async def call():
         await one.execute(b"add 1")
         await one.query(b"total")
         return weakref.ref(asyncio.get_running_loop())
 
     one = connect_async(Sum, data)
+    asyncio.run(serve())
     loops = [asyncio.run(call()) for _ in range(3)]
     asyncio.run(one.execute(b"add 1"))
     gc.collect()
@@ -128,7 +131,10 @@ def test_a_connection_keeps_no_event_loop_alive(data):
 
 
 async def test_concurrent_commands_keep_their_order_and_share_appends(where):
-    async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
+    async with (
+        connect_async(Sum, where).serve() as first,
+        connect_async(Sum, where).serve() as second,
+    ):
         chunks = []
         core_of(worker_state(first).node).applier.on_applied = chunks.append
         for base, one in ((0, first), (1500, second)):
@@ -138,8 +144,8 @@ async def test_concurrent_commands_keep_their_order_and_share_appends(where):
         assert len(chunks) < 600
 
 
-def test_queries_pass_neither_the_router_nor_grpc(where, opened, monkeypatch):
-    workers = [opened(Sum, where), opened(Sum, where)]
+def test_queries_pass_neither_the_router_nor_grpc(where, served, monkeypatch):
+    workers = [served(Sum, where), served(Sum, where)]
     workers[1].query(b"total")
     for one in workers:
         monkeypatch.setattr(one._opener.dispatcher().router, "query", None)
@@ -152,24 +158,24 @@ def test_queries_pass_neither_the_router_nor_grpc(where, opened, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_query_sees_the_command_of_another_host(url, opened, monkeypatch, tmp_path):
-    writer = opened(Sum, url)
+def test_a_query_sees_the_command_of_another_host(url, served, monkeypatch, tmp_path):
+    writer = served(Sum, url)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
-    readers = [opened(Sum, url), opened(Sum, url)]
+    readers = [served(Sum, url), served(Sum, url)]
 
     for number in range(20):
         assert writer.execute(b"add 1") == readers[number % 2].query(b"total")
 
 
 @pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
-def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, caller):
+def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, served, caller):
     class Damaged(Sum):
         def query(self, query):
             if self is damaged:
                 raise CorruptionError("a bad page")
             return super().query(query)
 
-    damaged, workers = None, [opened(Damaged, data), opened(Damaged, data)]
+    damaged, workers = None, [served(Damaged, data), served(Damaged, data)]
     assert workers[caller].execute(b"add 3") == workers[caller].query(b"total")
     damaged = core_of(worker_state(workers[0]).node).manager.machine
 
@@ -177,8 +183,8 @@ def test_a_query_that_finds_damage_is_answered_by_a_rebuilt_state(data, opened, 
 
 
 @pytest.mark.slow
-def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
-    one = opened(Sum, url)
+def test_a_command_that_the_log_refuses_fails_alone(url, served, monkeypatch):
+    one = served(Sum, url)
     log, size = core_of(worker_state(one).node).log, 1 << 20
 
     async def append(batch, usual=log.append):
@@ -196,8 +202,8 @@ def test_a_command_that_the_log_refuses_fails_alone(url, opened, monkeypatch):
 
 
 @pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
-def test_closing_lets_a_query_finish(data, gated, opened, caller):
-    one = [opened(gated, data) for _ in range(2)][caller]
+def test_closing_lets_a_query_finish(data, gated, served, caller):
+    one = [served(gated, data) for _ in range(2)][caller]
     assert one.execute(b"add 0") == one.query(b"total")
     with ThreadPoolExecutor() as pool:
         result = pool.submit(one.query, b"wait")
@@ -215,8 +221,8 @@ def test_closing_lets_a_query_finish(data, gated, opened, caller):
     ["data", pytest.param("url", marks=[pytest.mark.slow, pytest.mark.exhaustive])],
     indirect=True,
 )
-def test_a_watch_yields_each_new_answer_and_outlasts_a_takeover(where, gated, opened, watcher):
-    workers = [opened(gated, where), opened(gated, where)]
+def test_a_watch_yields_each_new_answer_and_outlasts_a_takeover(where, gated, served, watcher):
+    workers = [served(gated, where), served(gated, where)]
     writer, answers = workers[1 - watcher], workers[watcher].watch(b"total")
     assert next(answers) == b"0"
     pool = ThreadPoolExecutor()
@@ -239,7 +245,7 @@ async def test_an_async_watch_ends_with_an_error_or_a_close(data):
         def query(self, query):
             return b"%d" % (1 // (1 - self.total)) if query == b"limited" else b""
 
-    async with connect_async(Limited, data) as one:
+    async with connect_async(Limited, data).serve() as one:
         limited, constant = one.watch(b"limited"), one.watch(b"constant")
         assert [await anext(limited), await anext(constant)] == [b"1", b""]
         waiting = [asyncio.create_task(anext(each)) for each in (limited, constant)]
@@ -253,13 +259,13 @@ async def test_an_async_watch_ends_with_an_error_or_a_close(data):
     assert not one._opener.stays_open()
 
 
-def test_a_primary_worker_without_direct_queries_or_watches_still_serves(data, opened, monkeypatch):
+def test_a_primary_worker_without_direct_queries_or_watches_still_serves(data, served, monkeypatch):
     async def refuse(*args):
         raise UnsupportedError("'Sum' is no Machine")
 
     monkeypatch.setattr(CustomServer, "_ask", CommandServer._ask)  # as in 0.5.0
     monkeypatch.setattr(Calls, "_watch_custom", refuse)
-    primary, answers = opened(Sum, data), opened(Sum, data).watch(b"total")
+    primary, answers = served(Sum, data), served(Sum, data).watch(b"total")
     assert next(answers) == b"0"
     with ThreadPoolExecutor() as pool:
         changed = pool.submit(next, answers)
@@ -269,10 +275,8 @@ def test_a_primary_worker_without_direct_queries_or_watches_still_serves(data, o
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("place", "may_run_node"), [("data", False), ("data", None), ("url", None)]
-)
-async def test_calls_are_linearizable_through_kills_and_cancellations(request, place, may_run_node):
+@pytest.mark.parametrize(("place", "serves"), [("data", False), ("data", True), ("url", True)])
+async def test_calls_are_linearizable_through_kills_and_cancellations(request, place, serves):
     """Each command adds 1, so a total names the place of its call among all."""
     where = request.getfixturevalue(place)
     draws, acknowledged, seen, cancelled = random.Random(64), [], [0], [0]
@@ -314,9 +318,12 @@ async def test_calls_are_linearizable_through_kills_and_cancellations(request, p
     with ExitStack() as stack:
         primary = start_primary()
         assert primary.stdout.readline() == b"primary\n"
-        options = {"host": may_run_node, "timeout_s": 120}
+        options = {"timeout_s": 120}
         blocking = stack.enter_context(connect(Sum, where, **options))
         async with connect_async(Sum, where, **options) as one:
+            if serves:
+                blocking.serve()
+                await one.serve()
             callers = [asyncio.to_thread(block), asyncio.to_thread(block)]
             calling = asyncio.gather(*callers, *(call() for _ in range(40)))
             try:
@@ -324,7 +331,7 @@ async def test_calls_are_linearizable_through_kills_and_cancellations(request, p
                     least = len(acknowledged) + 300
                     await until_async(lambda n=least: len(acknowledged) > n or calling.done())
                     primary.kill()
-                    if may_run_node is False:  # otherwise one of the two connections takes over
+                    if not serves:  # otherwise one of the two connections takes over
                         primary = start_primary()
             finally:
                 done.set()

@@ -11,10 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from connect.custom_connections import configured
 from connect.custom_connections import data as data
-from connect.custom_connections import opened as opened
 from connect.custom_connections import where as where
 from connect.election_clock import election, pause_of, step, worker_state
 from support.cli import cli
+from support.notes import in_memory, on_disk, plain_class, subclass
 from support.polling import until
 from support.sums import Hundreds, Sum
 from support.urls import url as url
@@ -57,8 +57,8 @@ def installed(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_the_primary_worker_and_another_worker_get_the_same_answers(where, opened):
-    for total, one in enumerate([opened(Sum, where), opened(Sum, where)], 1):
+def test_the_primary_worker_and_another_worker_get_the_same_answers(where, served):
+    for total, one in enumerate([served(Sum, where), served(Sum, where)], 1):
         assert one.execute(b"add 1") == one.query(b"total") == b"%d" % total
         assert [one.execute(b"echo"), one.execute(b"nothing")] == [b"", None]
         with pytest.raises(CustomRejected, match=r"^session unknown$") as raised:
@@ -77,7 +77,10 @@ def test_the_primary_worker_and_another_worker_get_the_same_answers(where, opene
 
 @pytest.mark.slow
 async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
-    async with connect_async(Sum, where) as first, connect_async(Sum, where) as second:
+    async with (
+        connect_async(Sum, where).serve() as first,
+        connect_async(Sum, where).serve() as second,
+    ):
         totals = await asyncio.gather(*(one.execute(b"add 1") for one in [first, second] * 50))
 
         assert sorted(map(int, totals)) == [*range(1, 101)]
@@ -85,7 +88,7 @@ async def test_concurrent_async_callers_of_two_workers_commit_once_each(where):
 
 
 @pytest.mark.slow
-def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
+def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, served):
     entered, release, chunks = threading.Event(), threading.Event(), []
 
     class Slow(Sum):
@@ -95,7 +98,7 @@ def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
                 release.wait(30)
             return super().apply(command)
 
-    one = opened(Slow, data)
+    one = served(Slow, data)
     core_of(worker_state(one).node).applier.on_applied = lambda block: chunks.append(len(block))
     with ThreadPoolExecutor(10) as pool:
         for calls in range(10):
@@ -109,11 +112,11 @@ def test_threads_that_arrive_during_a_commit_share_the_next_sync(data, opened):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("machine", "backend"), [("sum", "file"), ("SUM", "sum"), (Sum, "sum")])
-def test_a_backend_gets_the_options_of_a_configuration(installed, data, opened, machine, backend):
-    opened(machine, configured(data, backend=backend, options={"start": 40}))
+def test_a_backend_gets_the_options_of_a_configuration(installed, data, served, machine, backend):
+    served(machine, configured(data, backend=backend, options={"start": 40}))
 
-    assert opened("sum", data).execute(b"add 2") == b"42"
-    assert opened(Sum, data).execute(b"add 2") == b"44"
+    assert served("sum", data).execute(b"add 2") == b"42"
+    assert served(Sum, data).execute(b"add 2") == b"44"
 
 
 @pytest.mark.parametrize(
@@ -147,22 +150,25 @@ def test_refuses_by_name_what_only_a_machine_has(data):
 
 
 @pytest.mark.slow
-def test_refuses_an_empty_directory_or_another_machine(data, opened):
+def test_refuses_an_empty_directory_or_another_machine(data, served):
     class Other(Sum):
         snapshot_format = "other/7"
 
     with pytest.raises(DataLossError):
-        opened(Sum, data, create=False)
-    opened(Sum, data)
+        served(Sum, data, create=False)
+    served(Sum, data)
     with pytest.raises(ConfigError, match="holds the custom machine 'sum'"):
-        opened(Other, data)
+        served(Other, data)
 
 
 @pytest.mark.slow
-def test_backup_and_history_take_effect(data, tmp_path, opened):
+def test_backup_and_history_take_effect(data, tmp_path, served):
     (backup := tmp_path / "backup").mkdir()
     history, restored = HistorySection(max_age_s=60), tmp_path / "restored"
-    with connect(Sum, data, backup=backup, history=history) as first, connect(Sum, data) as second:
+    with (
+        connect(Sum, data, backup=backup, history=history).serve() as first,
+        connect(Sum, data).serve() as second,
+    ):
         first.execute(b"add 1")
         second.execute(b"add 2")
         first.close()
@@ -171,11 +177,11 @@ def test_backup_and_history_take_effect(data, tmp_path, opened):
 
     cli("restore", backup, "--target", restored)
 
-    assert opened(Sum, restored, create=False).query(b"total") == b"7"
+    assert served(Sum, restored, create=False).query(b"total") == b"7"
 
 
 @pytest.mark.slow
-def test_a_command_whose_primary_worker_is_killed_commits_once(where, opened):
+def test_a_command_whose_primary_worker_is_killed_commits_once(where, served):
     with subprocess.Popen(
         [sys.executable, "-m", "support.sums", where],
         env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
@@ -183,7 +189,7 @@ def test_a_command_whose_primary_worker_is_killed_commits_once(where, opened):
         stdout=subprocess.PIPE,
     ) as primary:
         assert primary.stdout.readline() == b"primary\n"
-        workers = [opened(Sum, where), opened(Sum, where)]
+        workers = [served(Sum, where), served(Sum, where)]
         commands = [b"add 1"] * 100 + [b"kill 1"] + [b"add 1"] * 99
         with ThreadPoolExecutor(20) as pool:
             totals = [*pool.map(lambda one, what: one.execute(what), workers * 100, commands)]
@@ -195,8 +201,8 @@ def test_a_command_whose_primary_worker_is_killed_commits_once(where, opened):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_a_lost_answer_is_looked_up_after_a_takeover(data, opened, monkeypatch, is_kept):
-    first, second = opened(Sum, data), opened(Sum, data)
+def test_a_lost_answer_is_looked_up_after_a_takeover(data, served, monkeypatch, is_kept):
+    first, second = served(Sum, data), served(Sum, data)
     second.execute(b"add 1")
 
     def lose(*args):
@@ -215,29 +221,47 @@ def test_a_lost_answer_is_looked_up_after_a_takeover(data, opened, monkeypatch, 
 
 
 @pytest.mark.slow
-def test_a_higher_version_takes_over_and_an_older_one_never_takes_it_back(where, opened):
-    old = opened(Sum, where)
-    old.execute(b"add 7")
-    new = opened(Hundreds, where)
-    assert old.query(b"code") == b"sum/1"
+def test_a_higher_version_takes_over_and_an_older_one_never_takes_it_back(where, served):
+    class Alike(Hundreds):
+        same_commands_as, factor = ("sum/1",), 1
 
-    assert new.execute(b"add 5") == b"507"
-    for one in (old, opened(Sum, where, host=True)):
-        assert (one.execute(b"add 0"), one.query(b"code")) == (b"507", b"sum/2")
+    old = served(Sum, where)
+    old.execute(b"add 7")
+    new = served(Alike, where)
+
+    assert new.execute(b"add 5") == b"12"
+    for one in (old, served(Sum, where)):
+        assert (one.execute(b"add 0"), one.query(b"code")) == (b"12", b"sum/2")
 
     new.close()
     with pytest.raises(UpgradeRequiredError, match="sum/2"):
         old.query(b"total")
-    new.open()
-    assert old.execute(b"add 0") == b"507"
+    new.serve()
+    assert old.execute(b"add 0") == b"12"
 
 
 @pytest.mark.slow
-def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, opened):
+@pytest.mark.parametrize("version", [subclass, plain_class, in_memory, on_disk])
+def test_an_old_workers_command_never_reaches_a_new_version(where, served, version):
+    primary, standby = served(version(1), where), served(version(1), where)
+    standby.execute(b"5")
+    new = served(version(2), where)
+
+    with connect(version(1), where) as client:
+        for old in (primary, standby, client):
+            with pytest.raises(UpgradeRequiredError, match="needs the upgrade"):
+                old.execute(b"6")
+
+    new.execute(b"7")
+    assert new.query(b"") == b"5 7"
+
+
+@pytest.mark.slow
+def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, served):
     class Prepared(Sum):
         readable_formats = ("sum/2",)
 
-    first, slow, old = opened(Hundreds, data), opened(Hundreds, data), opened(Prepared, data)
+    first, slow, old = served(Hundreds, data), served(Hundreds, data), served(Prepared, data)
     slow._opener.dispatcher().call_soon((release := threading.Event()).wait)
     first.close()
     until(lambda: worker_state(old).node or "higher version" in worker_state(old).obstacle)
@@ -247,31 +271,36 @@ def test_an_older_worker_that_could_roll_back_waits_for_a_slow_newer_one(data, o
 
 
 @pytest.mark.slow
-def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, opened):
-    node = worker_state(new := opened(Hundreds, data)).node
+def test_an_older_worker_leaves_a_newer_one_that_has_only_queried(data, served):
+    node = worker_state(new := served(Hundreds, data)).node
 
-    assert opened(Sum, data).execute(b"add 0") == b"0"
+    with pytest.raises(UpgradeRequiredError, match="sum/2"):
+        served(Sum, data).execute(b"add 0")
     assert worker_state(new).node is node
 
 
 @pytest.mark.slow
-def test_a_newer_script_with_host_false_sends_old_code_no_command(where, opened):
-    service = opened(Sum, where)
-    assert opened(Sum, where, host=False).execute(b"add 1") == b"1"
+def test_a_newer_client_sends_old_code_no_command(where, served):
+    service = served(Sum, where)
+    with connect(Sum, where) as client:
+        assert client.execute(b"add 1") == b"1"
 
-    with pytest.raises(ConfigError, match="the service runs 'sum/1'"):
-        opened(Hundreds, where, host=False).execute(b"add 1")
+    with (
+        connect(Hundreds, where) as client,
+        pytest.raises(ConfigError, match="the service runs 'sum/1'"),
+    ):
+        client.execute(b"add 1")
 
     assert service.query(b"total") == b"1"
 
 
 @pytest.mark.slow
-def test_the_workers_of_an_outdated_host_are_told_to_upgrade(url, opened, monkeypatch, tmp_path):
-    workers = [opened(Sum, url, timeout_s=3600) for _ in range(2)]
+def test_the_workers_of_an_outdated_host_are_told_to_upgrade(url, served, monkeypatch, tmp_path):
+    workers = [served(Sum, url, timeout_s=3600) for _ in range(2)]
     assert [one.execute(b"add 1") for one in workers] == [b"1", b"2"]
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
 
-    assert (new := opened(Hundreds, url)).execute(b"add 5") == b"502"
+    assert (new := served(Hundreds, url)).execute(b"add 5") == b"502"
 
     for one in workers:
         with pytest.raises(UpgradeRequiredError, match="sum/2"):
@@ -298,18 +327,20 @@ async def test_clients_of_several_servers_leave_an_outdated_one(url, tmp_path):
                     await old.wait_stopped()
 
                 assert (await client.apply([b"add 1"]))[0].value == b"107"
-                assert await connection.execute(b"add 1") == b"207"
+                with pytest.raises(UpgradeRequiredError, match="sum/2"):
+                    await connection.execute(b"add 1")
+                assert await connection.query(b"total") == b"107"
                 assert await connection.query(b"code") == b"sum/2"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("where", "caller"), spread(["data", "url"], [0, 1]), indirect=["where"])
-def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opened, caller):
+def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, served, caller):
     class Fixed(Sum):
         def apply(self, command):
             return None if command == b"divide 0" else super().apply(command)
 
-    workers = [opened(Sum, where, timeout_s=3600) for _ in range(2)]
+    workers = [served(Sum, where, timeout_s=3600) for _ in range(2)]
     workers[caller].execute(b"add 7")
 
     with pytest.raises(ClientError, match="by zero") as raised:
@@ -320,17 +351,15 @@ def test_a_command_that_raises_ends_the_takeovers_until_it_is_fixed(where, opene
         with pytest.raises(ClientError, match="Sum has raised ZeroDivisionError"):
             one.query(b"total")
         assert not one._opener.dispatcher().run(election(one)._run_node())  # it starts no node
-    fixed = opened(Fixed, where)
-    # The new connection may be a script.
-    until(lambda: "not stepped down" in worker_state(workers[caller]).obstacle)
+    fixed = served(Fixed, where)
     assert fixed.execute(b"add 1") == b"8"
     until(lambda: worker_state(workers[caller]).own.primary)
     assert workers[caller].execute(b"add 1") == b"9"
 
 
 @pytest.mark.slow
-def test_a_later_call_retries_a_start_whose_failure_has_passed(data, opened, monkeypatch):
-    step(one := opened(Hundreds, data))
+def test_a_later_call_retries_a_start_whose_failure_has_passed(data, served, monkeypatch):
+    step(one := served(Hundreds, data))
     with monkeypatch.context() as patch:
         patch.setattr(Hundreds, "factor", None)
         with pytest.raises(ClientError, match="NoneType"):

@@ -21,7 +21,7 @@ from dengine_sm.node._commands import remedy as _remedy
 
 
 def stop_with(command, where, earlier=1, **options):
-    with connect(Brittle, where, **options) as connection:
+    with connect(Brittle, where, **options).serve() as connection:
         for _ in range(earlier):
             connection.execute(b"add 1")
         with pytest.raises(ClientError):
@@ -41,7 +41,7 @@ def test_all_starts_of_a_process_log_one_short_report(tmp_path, caplog, kind):
     caplog.set_level(logging.WARNING if kind == "storage" else logging.INFO, "dengine_sm")
 
     stop_with(f"{kind} password=hunter2".encode(), tmp_path)
-    with pytest.raises(DEngineError), connect(Brittle, tmp_path):
+    with pytest.raises(DEngineError), connect(Brittle, tmp_path).serve():
         pass
 
     assert_one_short_report(caplog.text)
@@ -95,7 +95,7 @@ def test_the_remedy_works_as_printed(tmp_path, url, monkeypatch, caplog, kind, e
         Path("restored").rename(where)
 
     assert ("wordy" in shown, "add 1" in shown) == (True, False)
-    with connect(Brittle, where, **options) as connection:
+    with connect(Brittle, where, **options).serve() as connection:
         assert int(connection.execute(b"add 10")) == earlier + 10
 
 
@@ -167,7 +167,7 @@ async def test_no_lines_are_printed_for_a_command_from_before_a_restore(tmp_path
 
 
 class PlainTill:
-    snapshot_format, needs_serve, total, fee = "till/1", True, 0, 1
+    snapshot_format, total, fee = "till/1", 0, 1
     apply, query, save, load = Till.apply, Till.query, Till.save, Till.load
 
 

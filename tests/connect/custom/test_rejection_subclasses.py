@@ -30,7 +30,7 @@ def warnings_in(caplog):
     return [one for one in caplog.messages if "keeps only the text" in one]
 
 
-@pytest.mark.parametrize("kind", ["plain", "strict"])
+@pytest.mark.parametrize("kind", ["plain", "subclass"])
 def test_each_class_is_named_once_with_its_line_and_the_remedy(kind, tmp_path, caplog):
     class Taken(Rejected): ...
 
@@ -38,8 +38,8 @@ def test_each_class_is_named_once_with_its_line_and_the_remedy(kind, tmp_path, c
 
     cls = raising(Taken, Taken, Late, Rejected, CustomRejected)
     line = cls.apply.__code__.co_firstlineno + 2
-    if kind == "strict":
-        cls = type("Picky", (cls, SimpleStateMachine), {}, strict=True)
+    if kind == "subclass":
+        cls = type("Picky", (cls, SimpleStateMachine), {})
 
     with connect(cls, tmp_path).serve() as picky:
         for command in b"0 0 1 2 3 4".split():
@@ -57,7 +57,7 @@ def test_the_warning_of_a_query_names_its_error(tmp_path, caplog):
     class Unknown(Rejected): ...
 
     with (
-        connect(raising(Unknown), tmp_path) as picky,
+        connect(raising(Unknown), tmp_path).serve() as picky,
         pytest.raises(QueryError, match=r"^no answer"),
     ):
         picky.query(b"?")

@@ -91,7 +91,7 @@ async def test_a_snapshot_that_does_not_load_is_refused(tmp_path, name):
 @names
 def test_it_can_be_connected_to(tmp_path, name):
     for total in (b"2", b"4"):
-        with connect(tally(name, 3), tmp_path) as connection:
+        with connect(tally(name, 3), tmp_path).serve() as connection:
             connection.execute(b"2")
             assert connection.query(b"") == total
 
