@@ -53,11 +53,12 @@ class Reader:
     def __exit__(self, *exc_info):
         self._server.communicate()
 
-    def assert_whole(self, case, *log, goes_on=True):
+    def assert_whole(self, case, *log, goes_on=True, changed=()):
         """Open the case in the working directory, and compare it with `expected.json`.
 
         With `goes_on`, also use what it has besides its rows, such as idempotency keys, tasks,
         timers and history. That takes several times as long, and does not depend on the backend.
+        `changed` has the parts that must now differ from `expected.json`.
         """
         skip_unless_readable(self._release, case)
 
@@ -69,6 +70,7 @@ class Reader:
         assert code == 0, errors
 
         observed, expected = json.loads(output), json.loads(Path("expected.json").read_text())
+        expected.update(changed)
         for part in expected if goes_on else observed:
             seen = observed.get(part)
             assert expected[part] == seen, f"{part}: expected {expected[part]}, observed {seen}"

@@ -1,11 +1,15 @@
-"""The workers of the last release and of this tree share a directory, as during a deploy."""
+"""The workers of the last release and of this tree share their data, as during a deploy."""
 
 import importlib
 import subprocess
 import sys
+from itertools import count
 
 import pytest
 from releases.processes import LAST_RELEASE, unpacked
+from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.programs import programs  # noqa: F401 - a fixture
 
 from dengine_sm import connect
 
@@ -44,10 +48,10 @@ def calls(directory):
 
 def add_six(machine, call, directory):
     async def together():
-        async with connect_async(machine, directory, host=False) as one:
+        async with connect_async(machine, directory) as one:
             return await asyncio.gather(*(one.execute(call) for _ in range(3)))
 
-    with connect(machine, directory, host=False) as one:
+    with connect(machine, directory) as one:
         return sorted(map(int, [one.execute(call) for _ in range(3)] + asyncio.run(together())))
 
 def main(role, directory):
@@ -90,3 +94,120 @@ def test_old_workers_send_their_commands_to_a_new_primary_worker(old_program, co
         printed = subprocess.check_output([*old_program, "other", tmp_path], text=True)
 
     assert printed == f"{EXPECTED}\n"
+
+
+TYPED_APP = """
+from datetime import timedelta
+from dengine_sm import Machine, after_commit, command, query, task
+from dengine_sm.application import pending_tasks
+
+@task
+def mail(number: int) -> None:
+    with open(os.environ["ROOT"] + "/mailed", "a") as file:
+        print(number, file=file)
+
+class App(Machine{keywords}):
+    added: list[int]
+    reminded: list[int]
+
+    @command
+    def add(self, number: int) -> list[int]:
+        self.added.append(number)
+        self.call_later(timedelta(seconds=0.5), App.remind, number)
+        after_commit(mail, number)
+        return list(self.added)
+
+    @command
+    def remind(self, number: int) -> None:
+        self.reminded.append(number)
+
+    @query
+    def has_tasks(self) -> bool:
+        return bool(list(pending_tasks(self)))
+
+    @query
+    def reminders(self) -> list[int] | None:
+        return None if len(self.timers) else sorted(self.reminded)
+
+def add(db, number):
+    return db.execute(App.add, number)
+"""
+CUSTOM_APP = """
+import json
+from dengine_sm import SimpleStateMachine
+
+class App(SimpleStateMachine{keywords}):
+    {attribute}
+
+    def __init__(self):
+        self.added = []
+
+    def apply(self, command):
+        self.added.append(int(command))
+        return self.query(b"")
+
+    def query(self, query):
+        return json.dumps(self.added).encode()
+
+    def save(self, path):
+        path.write_bytes(self.query(b""))
+
+    def load(self, path):
+        self.added = json.loads(path.read_bytes())
+
+def add(db, number):
+    return json.loads(db.execute(b"%d" % number))
+"""
+WITHOUT_KEYWORDS = {
+    "typed": TYPED_APP.format(keywords=""),
+    "custom": CUSTOM_APP.format(keywords="", attribute=""),
+}
+WITH_KEYWORDS = {
+    "typed": TYPED_APP.format(keywords=", strict=True, needs_serve=True"),
+    "custom": CUSTOM_APP.format(keywords=", strict=True", attribute="needs_serve = True"),
+}
+
+
+@pytest.mark.parametrize("has_keywords", [True, False], ids=["keywords", "plain"])
+@pytest.mark.parametrize("kind", ["typed", "custom"])
+@pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
+def test_an_old_worker_runs_beside_a_new_one_and_takes_over_again(
+    programs,  # noqa: F811
+    kind,
+    has_keywords,
+    tmp_path,
+):
+    def start_old():
+        """Without the keywords, a worker of the last release does not call `serve()`."""
+        source = (WITH_KEYWORDS if has_keywords else WITHOUT_KEYWORDS)[kind]
+        python = unpacked(tmp_path, LAST_RELEASE).python
+        worker = programs.start("service", source, host="old", python=python)
+        if has_keywords:
+            assert worker("bool(db.serve())") is True
+        return worker
+
+    def add_through(*workers):
+        for worker, number in zip(workers, numbers, strict=False):
+            assert worker(f"add(db, {number})") == [*range(number + 1)]
+
+        # A task that a stop interrupts may run twice. Timers stay pending across the takeover.
+        if kind == "typed":
+            until(lambda: workers[-1]("db.query(App.has_tasks)") is False)
+
+    numbers = count()
+    add_through(old := start_old())
+
+    new = programs.start("service", WITHOUT_KEYWORDS[kind], host="new")
+    assert new("bool(db.serve())") is True
+    add_through(new, old, new, old)
+    old.stop()
+    add_through(new)
+
+    add_through(old := start_old(), new, old, new)
+    new.stop()
+    add_through(old)
+
+    if kind == "typed":
+        each_once = [*range(next(numbers))]
+        assert until(lambda: old("db.query(App.reminders)")) == each_once
+        assert sorted(map(int, (tmp_path / "mailed").read_text().split())) == each_once

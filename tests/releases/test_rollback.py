@@ -20,7 +20,7 @@ from library import Library
 from words import Words
 
 where, directory, *keys = sys.argv[1:]
-with connect(Library, where) as library, connect(Words, directory) as words:
+with connect(Library, where).serve() as library, connect(Words, directory).serve() as words:
     for number in range(16):  # enough to record an excerpt in the log
         library.execute(Library.scan, number)
     seen = {"keys": [library.once(key).execute(Library.lend, 0) for key in keys]}
@@ -54,7 +54,8 @@ def test_it_shares_a_log_with_a_new_node(old, postgres_dsn, tmp_path, monkeypatc
     monkeypatch.syspath_prepend(DATA)  # both nodes know the module and its task by one name
     cls = importlib.import_module("library").Library
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
-    with connect(cls, url := f"{postgres_dsn}?schema=library_{secrets.token_hex(4)}") as library:
+    url = f"{postgres_dsn}?schema=library_{secrets.token_hex(4)}"
+    with connect(cls, url).serve() as library:
         library.once("new").execute(cls.lend, 0)
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "old"))
 

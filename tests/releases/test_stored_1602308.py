@@ -56,14 +56,15 @@ def test_tables_that_sorted_enums_by_name_are_sorted_by_value_and_lose_no_row(tm
         tar.extractall(tmp_path, filter="data")
     names = ["one", "low", "two", "high"]
 
-    with connect(Ranks, tmp_path / "data") as ranks:
-        assert ranks.query(Ranks.all) == ([1, 0, 2], [0], ["one", "two", "high", "low"])
-        ranks.execute(Ranks.put, 2, Row(1))  # deploys
+    with connect(Ranks, tmp_path / "data", readonly=True) as report:
+        assert report.query(Ranks.all) == ([1, 0, 2], [0], ["one", "two", "high", "low"])
+    with connect(Ranks, tmp_path / "data") as ranks, ranks.serve():
+        ranks.execute(Ranks.put, 2, Row(1))
         assert ranks.query(Ranks.all) == ([2, 1, 0], [0, 1], names)
         with pytest.raises(UniqueViolation):
             ranks.execute(Ranks.put, 3, Row(0, "a"))
         ranks.execute(Ranks.put, 0, Row(0, "a"))
-    with connect(Ranks, tmp_path / "data") as ranks:
+    with connect(Ranks, tmp_path / "data") as ranks, ranks.serve():
         assert ranks.query(Ranks.all) == ([0, 2, 1], [0, 1], names)
         ranks.execute(Ranks.put, 1, None)
         assert ranks.query(Ranks.all) == ([0, 2], [0], names)

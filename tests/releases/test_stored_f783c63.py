@@ -1,6 +1,7 @@
 """What release 0.5.0 stored opens whole. The etcd plugin tests its shared log."""
 
 import hashlib
+import json
 import re
 from pathlib import Path
 
@@ -18,7 +19,6 @@ ARCHIVE = archive_of("f783c63")
 GO_ON = [
     "simple-stopped",
     "simple-killed",
-    "simple-unupgraded-killed",
     "simple-archive",
     "simple-backup",
     "disk-stopped",
@@ -63,6 +63,20 @@ def test_data_of_f783c63_opens_whole(reader, case):
     unpack(ARCHIVE, case)
 
     reader.assert_whole(case, goes_on=case in GO_ON)
+
+
+def test_an_upgrade_of_data_of_f783c63_closes_its_sessions(reader):
+    """That release kept them open, so that a caller of version 1 could reach version 2."""
+    unpack(ARCHIVE, case := "simple-unupgraded-killed")
+    sessions = json.loads(Path("notes.json").read_text())["sessions"]
+    counts = json.loads(Path("expected.json").read_text())["counts"]
+
+    refusals = [f"{name}, refused: session unknown" for name in sessions]
+    changed = dict.fromkeys(["retries", "next commands", "late retries"], refusals)
+    tea = counts["tea"] + 10  # only the command of the new session has run
+    changed |= {"new session": [str(tea), True], "later counts": counts | {"tea": tea}}
+
+    reader.assert_whole(case, changed=changed)
 
 
 @pytest.mark.parametrize("case", with_repeats(SHARED, VARIANTS))

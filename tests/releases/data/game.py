@@ -34,7 +34,7 @@ class Game(Machine):
 
 
 if __name__ == "__main__":
-    with connect(Game, sys.argv[1]) as game:
+    with connect(Game, sys.argv[1]).serve() as game:
         game.execute(Game.view)
         print("ready", flush=True)
         views = 1

@@ -56,7 +56,7 @@ def class_of(case):
 def node_of(case, clock, is_written=False):
     if "connect" in case:  # a log has to remember its retention; a move does not take it along
         history = HISTORY if is_written or "moved" in case else None
-        return connect_async(Club, HERE["where"], history=history, create=is_written)
+        return connect_async(Club, HERE["where"], history=history, create=is_written).serve()
     sections = {"history": HISTORY}
     if HERE["url"]:
         sections["log"] = LogSection(url=HERE["url"], create=is_written)
@@ -102,7 +102,8 @@ def take_over(*arguments):
 
 
 async def answer_of(case, where, **options):
-    async with connect_async(class_of(case), where, **options) as connection:
+    connection = connect_async(class_of(case), where, **options)
+    async with connection if options.get("readonly") else connection.serve():
         return await connection.query(Members.everything)
 
 
@@ -116,7 +117,7 @@ async def require_closed(case, notes):
     """The place that a move has left runs no node, and still has its history."""
     left = "./data" if "movedin" in case else HERE["url"]
     with contextlib.suppress(DEngineError):
-        async with connect_async(Club, left, timeout_s=15) as forgotten:
+        async with connect_async(Club, left, timeout_s=15).serve() as forgotten:
             await forgotten.execute(Club.fill, 8, 4)
         raise AssertionError("the place that the data has left accepts a command")
     await require_past(case, left, *notes["parts"])

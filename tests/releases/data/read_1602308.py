@@ -47,7 +47,7 @@ def unpack(archive, case):
 def node_of(case, log, clock, machine=NewTheatre, **options):
     kind, backend = case.split("-")[:2]
     if backend == "connect":
-        return connect_async(machine, "data/")
+        return connect_async(machine, "data/").serve()
     section = StateMachineSection(backend=backend, options=options)
     config = NodeConfig(node=NodeSection(data_dir=Path("data")), state_machine=section, log=log)
     builder = NodeBuilder(config)

@@ -55,7 +55,7 @@ async def require_past(case, source):
     for version, note in enumerate(json.loads(NOTES.read_text())["parts"], 1):
         folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
         await cli("restore", source, "--until", note["at"], "--target", folder)
-        async with connect_async(meter(case, version), folder) as past:
+        async with connect_async(meter(case, version), folder).serve() as past:
             assert json.loads(await past.query(b"*")) == note["readings"], note
 
 

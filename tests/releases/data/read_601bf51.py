@@ -47,7 +47,7 @@ def set_up(case, backend, wall_ms, etcd_endpoint):
 
 def node_of(case, clock, machine=Third, history=None):
     if "connect" in case:  # the directory has to remember its retention
-        return connect_async(machine, "data/", history=history)
+        return connect_async(machine, "data/", history=history).serve()
     builder = NodeBuilder(NodeConfig(**SECTIONS))
     if "machine" in case:
         builder.state_machine(machine)

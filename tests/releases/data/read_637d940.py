@@ -69,7 +69,8 @@ async def require_past(case, source, notes):
         else:
             folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
             await cli("restore", source, "--until", note["at"], "--target", folder)
-            async with connect_async(words(case.split("-")[0], 1 + bool(number)), folder) as past:
+            machine = words(case.split("-")[0], 1 + bool(number))
+            async with connect_async(machine, folder).serve() as past:
                 seen = json.loads(await past.query(b"*"))
         assert seen == note["answer"], f"another state at position {note['at']} of {source}"
 

@@ -12,8 +12,6 @@ import contextlib
 import itertools
 import json
 import os
-import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -60,10 +58,9 @@ def node_of(case, version=2, *, is_written=False, cls=None):
         sections["backup"] = BackupSection("./backup", auto_restore=True, interval_s=0.01)
     may_create = is_written or "backup" in case
     if "strict" in case:
-        options = {"host": True} if "declared" in case else {}
         if is_written:
-            options |= {"backend": case.split("-")[1], "history": HISTORY}
-        return connect_async(Library, HERE["where"], create=may_create, **options, **sections)
+            sections |= {"backend": case.split("-")[1], "history": HISTORY}
+        return connect_async(Library, HERE["where"], create=may_create, **sections).serve()
     if is_url():
         sections["log"] = LogSection(url=HERE["where"], create=may_create)
     else:
@@ -113,11 +110,11 @@ async def require_refused(error, node, why):
 
 async def require_header(case):
     where = HERE["where"]
-    other = connect_async(words.Other, where, create=False)
+    other = connect_async(words.Other, where, create=False).serve()
     await require_refused(ConfigError, other, "the log accepts another application")
     if "postgres" in case:
         where = where.replace("%3Dlive", "%3Dstaging")
-        staging = connect_async(class_of(case, 2), where, create=False)
+        staging = connect_async(class_of(case, 2), where, create=False).serve()
         await require_refused(ConfigError, staging, "the log accepts another search_path")
 
 
@@ -130,21 +127,9 @@ async def require_past(case, source, notes):
         else:
             folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
             await cli("restore", source, "--until", note["at"], "--target", folder)
-            async with connect_async(class_of(case, 2 if number else 1), folder) as past:
+            async with connect_async(class_of(case, 2 if number else 1), folder).serve() as past:
                 seen = json.loads(await past.query(b"*"))
         assert seen == note["answer"], f"another state at position {note['at']} of {source}"
-
-
-def require_roles(case):
-    """Ask copies of the directory who the service is."""
-    roles = [("service.py", "edited", "reader" if "declared" in case else "service")]
-    if "declared" not in case:
-        roles += [("report.py", "edited", "reader"), ("report.py", "deployed", "service")]
-    for program, code, role in roles:
-        copy = shutil.copytree("data", f"{program}-{code}/data")
-        command = [sys.executable, Path(__file__).with_name("role.py"), copy, program, code]
-        seen = subprocess.check_output(command, text=True).strip()
-        assert seen == role, f"{program} with the {code} code is the {seen}"
 
 
 @contextlib.asynccontextmanager
@@ -160,8 +145,6 @@ async def reopened(case, goes_on):
         await require_past(case, source, notes["parts"])
     if "strict" in case:
         assert await jobs_in(source) == notes["jobs"], "other jobs, while no node runs"
-    if case in ("strict-file-stopped", "strict-sqlite-declared-stopped"):
-        require_roles(case)
     if is_url():
         await require_header(case)
     if case in ("simple-stopped", "simple-killed", "disk-stopped"):

@@ -26,7 +26,7 @@ def count(counts, word):
     return {"quiet": None, "empty": b""}.get(word, b"%d" % counts[word])
 
 
-class Words(SimpleStateMachine, strict=True):
+class Words(SimpleStateMachine):
     snapshot_format = "words/1"
 
     def __init__(self):
