@@ -144,6 +144,7 @@ def _simulate(directory: Path, seconds: int) -> Service:
         patch.object(shipper, "RealClock", lambda: service),
         patch.object(targets, "load_target", lambda *_: service.bucket),
         connect(Notes, directory, backup=Bucket.name, history=HistorySection("30d")) as notes,
+        notes.serve(),
     ):
         notes.execute(Notes.write, 0)
         service.write = lambda number: notes.execute(Notes.write, number % 2000)

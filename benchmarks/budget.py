@@ -199,7 +199,7 @@ def _logged_bytes(data: Path) -> int:
 
 
 def _count_machine(meter: _Meter, data: Path) -> None:
-    with connect(Shop, data) as shop:
+    with connect(Shop, data) as shop, shop.serve():
         with meter.kind("loaded row", data, _BATCH):
             for first in range(0, _BATCHES * _BATCH, _BATCH):
                 orders = [_order(number) for number in range(first, first + _BATCH)]

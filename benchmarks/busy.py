@@ -40,6 +40,7 @@ from benchmarks.measure import (
     report,
 )
 from dengine_sm import (
+    CustomConnection,
     Machine,
     Table,
     command,
@@ -64,13 +65,16 @@ class Typed(Machine):
         self.rows[key] = value
 
 
-def _custom(stack: ExitStack, folder: Path) -> Put:
-    store = stack.enter_context(connect(Store, folder))
+def _put_through(store: CustomConnection) -> Put:
     return lambda key, value: store.execute(b"%d=%b" % (key, value))
 
 
+def _custom(stack: ExitStack, folder: Path) -> Put:
+    return _put_through(stack.enter_context(connect(Store, folder).serve()))
+
+
 def _machine(stack: ExitStack, folder: Path) -> Put:
-    return partial(stack.enter_context(connect(Typed, folder)).execute, Typed.put)
+    return partial(stack.enter_context(connect(Typed, folder).serve()).execute, Typed.put)
 
 
 def _only_serve(pipe: Pipe, folder: Path) -> None:
@@ -85,7 +89,7 @@ def _only_serve(pipe: Pipe, folder: Path) -> None:
 
 def _client(stack: ExitStack, folder: Path) -> Put:
     stack.enter_context(process(folder, _only_serve, folder))
-    return _custom(stack, folder)
+    return _put_through(stack.enter_context(connect(Store, folder)))
 
 
 def _sqlite(stack: ExitStack, folder: Path) -> Put:

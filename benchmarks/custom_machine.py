@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm import (
+    AsyncCustomConnection,
     CustomConnection,
     SimpleStateMachine,
     connect,
@@ -91,6 +92,10 @@ def in_one_batch(store: CustomConnection, keys: int, round_s: float) -> float:
     return len(store.execute_many(commands())) / (time.perf_counter() - began_s)
 
 
+async def _serve(store: AsyncCustomConnection) -> None:
+    await store.serve()
+
+
 def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) -> None:
     """Answer `(callers, seconds)` with a rate of writes, and `("query", seconds)` with queries.
 
@@ -100,7 +105,7 @@ def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) 
     def write(connection: Any, _: int) -> Any:
         return connection.execute(b"%b=%b" % (next_key(keys), VALUE))
 
-    with connect(Store, where, max_staleness_s=max_staleness_s) as store:
+    with connect(Store, where, max_staleness_s=max_staleness_s) as store, store.serve():
         store.execute(b"=%d" % keys)
         pipe.send(None)
         while request := pipe.recv():
@@ -120,7 +125,7 @@ def serve_ours(pipe: Pipe, where: str, keys: int, max_staleness_s: float = 0.0) 
     # Tasks make all further calls. Beside the first connection, theirs would not run the node.
     awaited = connect_async(Store, where)
     with asyncio.Runner() as runner:
-        runner.run(awaited.open())
+        runner.run(_serve(awaited))
         while request:
             pipe.send(runner.run(_in_tasks(partial(write, awaited), *request)))
             request = pipe.recv()

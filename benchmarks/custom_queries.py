@@ -40,7 +40,7 @@ def compare_local(root: Path, keys: int, round_s: float, rounds: int) -> None:
 
 
 def _serve_queries(pipe: Pipe, where: str, keys: int, local_queries: bool) -> None:
-    with connect(Store, where, local_queries=local_queries) as store:
+    with connect(Store, where, local_queries=local_queries) as store, store.serve():
         store.execute(b"=%d" % keys)
         pipe.send(None)
         while round_s := pipe.recv():

@@ -70,7 +70,7 @@ def _run_command(root: Path, expected: str, *arguments: object) -> Cost:
 
 def _fill(where: str, rows: int, jobs: int = 0, backend: str | None = None) -> None:
     logging.disable(logging.ERROR)  # the tasks fail on purpose
-    with connect(Shop, where, backend=backend, timeout_s=_TIMEOUT_S) as shop:
+    with connect(Shop, where, backend=backend, timeout_s=_TIMEOUT_S) as shop, shop.serve():
         for first in range(0, rows, _BATCH):
             shop.execute(Shop.place, first, min(_BATCH, rows - first))
         shop.execute(Shop.leave_jobs, jobs)
@@ -115,7 +115,7 @@ class _Data:
 def _serve(pipe: Pipe, where: str) -> None:
     """Send commands until the pipe has a message, and answer with the longest wait."""
     logging.disable(logging.ERROR)
-    with connect(Shop, where, timeout_s=_TIMEOUT_S) as shop:
+    with connect(Shop, where, timeout_s=_TIMEOUT_S) as shop, shop.serve():
         shop.execute(Shop.place, 0)
         pipe.send(None)
         longest_s, numbers = 0.0, count(1 << 32)
@@ -152,7 +152,7 @@ def _read_only(where: str) -> Cost:
 
 
 def _take_over(where: str, primary_pid: int) -> Cost:
-    with connect(Shop, where, timeout_s=_TIMEOUT_S) as shop:
+    with connect(Shop, where, timeout_s=_TIMEOUT_S) as shop, shop.serve():
         shop.execute(Shop.place, 0)
         began_s = time.perf_counter()
         os.kill(primary_pid, signal.SIGKILL)
@@ -171,7 +171,7 @@ def _deploy_index(where: str, cache: str, service: Pipe) -> tuple[float, float]:
     os.environ["DENGINE_SM_CACHE_DIR"] = cache
     logging.disable(logging.ERROR)
     began_s = time.perf_counter()
-    with connect(ShopWithIndex, where, timeout_s=_TIMEOUT_S) as shop:
+    with connect(ShopWithIndex, where, timeout_s=_TIMEOUT_S) as shop, shop.serve():
         assert shop.execute(ShopWithIndex.count_of, reference_of(1)) == 1
         took_s = time.perf_counter() - began_s
         time.sleep(1)  # the service may still have to catch up

@@ -55,7 +55,7 @@ def _serve(pipe: Pipe, places: Sequence[str], cache: Path) -> None:
     with ExitStack() as stack:
         usages = []
         for place in places:
-            shop = stack.enter_context(connect(Shop, place))
+            shop = stack.enter_context(connect(Shop, place).serve())
             shop.execute(Shop.sell)
             shop.query(Shop.total)
             usages.append(_usage())

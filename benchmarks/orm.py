@@ -97,9 +97,11 @@ def fields_of(number: int) -> dict[str, Any]:
 
 
 class ShopStore:
-    """The measured calls, on a connection."""
+    """The measured calls, on a connection that serves until it is closed."""
 
     def __init__(self, shop: Connection[Shop]) -> None:
+        shop.serve()
+
         self.shop = shop
         self.get = partial(self.shop.query, Shop.get)
         self.close = self.shop.close

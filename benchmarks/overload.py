@@ -63,7 +63,7 @@ class Typed(Machine):
 
 
 class Custom(SimpleStateMachine):
-    snapshot_format, needs_serve = "overload/1", True
+    snapshot_format = "overload/1"
 
     def apply(self, command: bytes) -> None:
         time.sleep(int(command) / 1000)

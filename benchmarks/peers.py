@@ -119,7 +119,7 @@ def _serve_load(pipe: Pipe, url: str) -> None:
             store.execute(b"%b=%b" % (next_key(KEYS), VALUE))
 
     done = threading.Event()
-    with connect(Store, url) as store, ThreadPoolExecutor(max(_CALLERS)) as pool:
+    with connect(Store, url) as store, store.serve(), ThreadPoolExecutor(max(_CALLERS)) as pool:
         store.execute(b"first=")
         pipe.send(None)
         pipe.recv()
@@ -133,7 +133,7 @@ def _serve_load(pipe: Pipe, url: str) -> None:
 
 def _serve_timed_writes(pipe: Pipe, url: str) -> None:
     """Answer a duration with the time of the median write."""
-    with connect(Store, url) as store:
+    with connect(Store, url) as store, store.serve():
         store.execute(b"first=")
         pipe.send(None)
 

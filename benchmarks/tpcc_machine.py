@@ -105,7 +105,7 @@ class MachineStore:
 
     def __init__(self, where: str) -> None:
         self._connection = connect(Wholesale, where, timeout_s=600)
-        self._connection.open()
+        self._connection.serve()
         self.close = self._connection.close
 
     def call(self, kind: str, *arguments: Any) -> Any:

@@ -25,7 +25,7 @@ _WATCHES, _WRITES, _PAUSE_S = (0, 300, 3000), 60, 0.05
 
 
 async def _cpu_s_per_write(folder: Path, number: int) -> float:
-    async with connect_async(Store, folder) as store:
+    async with connect_async(Store, folder) as store, store.serve():
         await store.execute(b"other=")
         watches = [store.watch(b"k%d" % one) for one in range(number)]
         for watch in watches:

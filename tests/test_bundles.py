@@ -26,7 +26,7 @@ class Stock(Machine):
         self.count += 1
         return self.count
 
-with connect(Stock, "node.toml") as stock:
+with connect(Stock, "node.toml") as stock, stock.serve():
     print(stock.execute(Stock.add), flush=True)
     if sys.argv[1:]:
         print("primary" if "dengine_sm_sqlite" in sys.modules else "joins")

@@ -78,7 +78,7 @@ def attempt(connection, machine, text, has_key):
 def main(url, name, release):
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     machine = {"1": First, "2": Second}[release]
-    with connect(machine, url) as connection:
+    with connect(machine, url).serve() as connection:
         for count in itertools.count():
             # Only a write with a key may be repeated. The others must commit at most once, however
             # often the node sends them.

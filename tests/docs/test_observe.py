@@ -37,7 +37,7 @@ class Shop(Machine):
     def sell(self, card: str) -> None:
         after_commit(charge, card)
 
-with connect(Shop, "./data") as shop:
+with connect(Shop, "./data").serve() as shop:
     shop.execute(Shop.sell, "4242" + "-1881")
     print(json.dumps(events.get(timeout=60), default=str))
 """

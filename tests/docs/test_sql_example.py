@@ -223,6 +223,7 @@ class Second(Database):
 
 url, version, name = sys.argv[1:]
 with connect(Second if version == "2" else "sql", url) as db, open(name, "ab", 0) as acknowledged:
+    db.serve()
     db.execute(b"CREATE TABLE IF NOT EXISTS t (id, version)")
     for number in itertools.count():
         if os.path.exists("finish"):

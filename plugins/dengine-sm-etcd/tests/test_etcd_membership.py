@@ -133,12 +133,12 @@ def test_a_cache_is_not_given_up_for_another_log_while_its_own_is_slow(
         return surveys[-1]
 
     asyncio.run(create_log(real))
-    with connect(Counter, url) as counter:
+    with connect(Counter, url).serve() as counter:
         assert counter.execute(Counter.add) == 1
     asyncio.run(create_log(other))
     monkeypatch.setattr(Link, "_survey", resume_after_three)
 
-    with real.frozen(0), connect(Counter, url) as counter:
+    with real.frozen(0), connect(Counter, url).serve() as counter:
         assert counter.execute(Counter.add) == 2
 
     assert not [*tmp_path.glob("caches/**/*-old-*")]

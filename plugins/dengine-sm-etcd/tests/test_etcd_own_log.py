@@ -19,7 +19,7 @@ class Counter(Machine):
 
 def add(amount, *clusters, **options):
     hosts = ",".join(f"127.0.0.1:{one.ports[0]}" for one in clusters)
-    with connect(Counter, f"etcd://{hosts}/log", **options) as counter:
+    with connect(Counter, f"etcd://{hosts}/log", **options).serve() as counter:
         return counter.execute(Counter.add, amount)
 
 

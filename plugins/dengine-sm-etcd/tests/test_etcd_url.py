@@ -89,7 +89,7 @@ def test_hosts_share_a_machine_through_its_url(etcd, tmp_path, monkeypatch, capl
 
     for count in 1, 2:
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / f"host-{count}"))
-        with connect(Counter, url) as counter:
+        with connect(Counter, url).serve() as counter:
             assert counter.execute(Counter.add) == count
 
     assert SECRET not in caplog.text

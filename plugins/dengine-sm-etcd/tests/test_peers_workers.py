@@ -227,7 +227,7 @@ class Echo:
 def test_calls_and_tools_keep_their_timeouts(peers):
     peers.init()
     url = f"{peers.url()}&start_timeout_s=1h&timeout_s=0.1"
-    echo = connect(Echo, url, host=True, timeout_s=0.5)
+    echo = connect(Echo, url, timeout_s=0.5)
 
     try:
         with pytest.raises(ClientError):

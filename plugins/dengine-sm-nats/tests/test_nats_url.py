@@ -29,7 +29,7 @@ class Counter(Machine):
 
 
 def add(url, **keywords):
-    with connect(Counter, url, **keywords) as counter:
+    with connect(Counter, url, **keywords).serve() as counter:
         return counter.execute(Counter.add)
 
 

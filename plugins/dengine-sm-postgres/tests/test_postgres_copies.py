@@ -57,7 +57,7 @@ def run(line, **urls):
 
 
 def sell(url, count):
-    with connect(Shop, url, host=True) as shop:
+    with connect(Shop, url).serve() as shop:
         return shop.execute(Shop.sell, count)
 
 
@@ -65,13 +65,13 @@ def test_a_staging_clone_is_refreshed_and_runs_the_tasks_of_production(server, c
     server.sql("CREATE DATABASE staging")
     production, staging = server.dsn(), server.dsn().removesuffix("postgres") + "staging"
     urls = {"PRODUCTION_URL": production, "STAGING_URL": staging}
-    with connect(Shop, production, host=True) as shop:
+    with connect(Shop, production).serve() as shop:
         shop.execute(Shop.sell, 1)
         shop.execute(Shop.invite)
     MAIL_WORKS.set()
 
     run(COPY, **urls)
-    with connect(Shop, staging, host=True) as shop:
+    with connect(Shop, staging).serve() as shop:
         assert shop.execute(Shop.sell, 100) == 101
         until(MAILED.is_set)
     assert sell(production, 1) == 2
@@ -91,7 +91,7 @@ def test_hosts_continue_from_a_restored_moment(server):
     with server_directory() as directory, server_directory() as archive:
         restored = LocalServer(directory, server.port)
         restored.create(server)
-        with connect(Shop, url, host=True) as shop:
+        with connect(Shop, url).serve() as shop:
             shop.execute(Shop.sell, 1)
             server.sql("SELECT pg_create_restore_point('before')")
             shop.execute(Shop.sell, 100)

@@ -142,7 +142,7 @@ NEXT = """
 
 
 @pytest.mark.slow
-def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_path, monkeypatch):
+def test_only_serve_deploys_and_a_command_waits_for_a_version(database, tmp_path, monkeypatch):
     impatient_s, answers = 29, []
 
     def deploy_wait_s(timeout_s):
@@ -157,14 +157,17 @@ def test_connect_deploys_with_a_command_and_waits_for_a_version(database, tmp_pa
 
     old, new, last = program(OLD).Billing, program(NEW).Billing, program(NEW, NEXT).Next
     branch = program(OLD.replace("= 0", "= 0\n        experiment: int = 0")).Billing
-    with host("a", old) as behind, ThreadPoolExecutor() as threads:
+    with host("a", old).serve() as behind, ThreadPoolExecutor() as threads:
         behind.execute(old.pay)
         with host("script", branch) as script:  # if it deployed, `new` could not start
             assert script.query(branch.total) == 1
             behind.execute(old.pay)
-        with host("b", new) as ahead:
+        with host("b", new).serve() as ahead:
             assert [ahead.execute(new.pay), behind.execute(old.pay)] == [3, 4]
-        with host("b", last, timeout_s=impatient_s) as impatient, host("b", last) as patient:
+        with (
+            host("b", last, timeout_s=impatient_s).serve() as impatient,
+            host("b", last).serve() as patient,
+        ):
             assert behind.execute(old.pay) == 5
             monkeypatch.setattr(command_queue, "deploy_wait_s", deploy_wait_s)
             refund = threads.submit(patient.execute, last.refund)

@@ -129,7 +129,7 @@ def test_a_report_reads_as_a_read_only_role(pair, tmp_path, monkeypatch):
         "ALTER ROLE analyst SET default_transaction_read_only = on",
     )
     with (
-        connect(Shop, url, host=True) as shop,
+        connect(Shop, url).serve() as shop,
         connect(Shop, url.replace("dengine:", "analyst:"), readonly=True) as report,
     ):
         for sold in (1, 2):

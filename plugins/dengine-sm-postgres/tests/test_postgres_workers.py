@@ -24,10 +24,11 @@ class Counter(Machine):
     def get(self) -> int:
         return self.count
 
-with connect(Counter, sys.argv[1]) as counter:
+with connect(Counter, sys.argv[1]).serve() as counter:
     counter.execute(Counter.add)
     if (child := os.fork()) == 0:
         gc.collect()
+        counter.serve()
         counter.execute(Counter.add)
         sys.exit()
     assert os.waitpid(child, 0)[1] == 0
