@@ -159,7 +159,7 @@ def test_only_serve_deploys_and_a_command_waits_for_a_version(database, tmp_path
     branch = program(OLD.replace("= 0", "= 0\n        experiment: int = 0")).Billing
     with host("a", old).serve() as behind, ThreadPoolExecutor() as threads:
         behind.execute(old.pay)
-        with host("script", branch) as script:  # if it deployed, `new` could not start
+        with host("a", branch) as script:  # if it deployed, `new` could not start
             assert script.query(branch.total) == 1
             behind.execute(old.pay)
         with host("b", new).serve() as ahead:
