@@ -10,10 +10,10 @@ from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call
-from dengine_sm._connect.declared_service import AsyncServing, Serving
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.metrics import Collector
 from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.serving import AsyncServing, Serving
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class BlockingBase(BaseConnection):
         stops.
 
         Raises:
-            ConfigError: the connection is read-only, has `host=False`, or is to addresses.
+            ConfigError: the connection is read-only, or is to addresses.
             DEngineError: the cause of a failed start, such as `SchemaError`. The connection is
                 then what it was before.
         """

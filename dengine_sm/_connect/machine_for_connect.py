@@ -35,17 +35,10 @@ class Settings:
     program_context: decimal.Context = attrs.field(factory=decimal.getcontext)
     """The `decimal` context of the code that has called `connect`.
 
-    It is not copied yet, because the program may still change it before the connection opens.
+    A node that starts without `serve()` uses it, because any call may open the connection, from any
+    thread and within any `localcontext`. It is not copied yet, because the program may still change
+    it before the connection opens.
     """
-
-    def service_context(self, directory: Directory) -> decimal.Context:
-        """Return a copy of the `decimal` context for the node of a connection that opens now.
-
-        With `serve()`, that is the caller's context. Otherwise it is the context in which `connect`
-        was called, because any call may open the connection, from any thread and within any
-        `localcontext`.
-        """
-        return (decimal.getcontext() if directory.is_served else self.program_context).copy()
 
 
 class Connectable(Protocol):
@@ -59,10 +52,6 @@ class Connectable(Protocol):
     @property
     def cls(self) -> type[Any]:
         """The machine's class."""
-
-    @property
-    def needs_serve(self) -> bool:
-        """Whether the machine's connections are clients until they call `serve()`."""
 
     def describe(self) -> Description:
         """Describe the machine, for the election to compare with those of other processes."""

@@ -47,7 +47,7 @@ class SharedLogOpener(Opener):
     ) -> None:
         self._given = directory
         self._task = task
-        client_directory = directory if directory.is_temporary else directory.with_host(False)
+        client_directory = directory if directory.is_temporary else directory.as_client()
         self._services = _SERVICES.setdefault(client_directory.path, set())
         self._to_service: Opener | None = None
         """The opener for calls to a service in this process; None before the first such call."""
@@ -105,7 +105,7 @@ class SharedLogOpener(Opener):
             if self._to_service is None:
                 node = attrs.evolve(self._given.config.node, data_dir=served.path)
                 config = attrs.evolve(self._given.config, node=node)
-                directory = attrs.evolve(self._given, config=config, host=False, is_temporary=False)
+                directory = attrs.evolve(self._given, config=config, is_temporary=False)
                 opener = Opener(self._machine, attrs.evolve(self.settings, directory=directory))
                 # Keep the code that `connect` has read, as its files may have been edited since.
                 opener._code = self._code

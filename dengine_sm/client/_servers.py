@@ -64,10 +64,6 @@ class NodeCutOffError(ClientError):
     """A node is up, but has refused a call because it cannot reach its log."""
 
 
-class ArgumentRefusedError(InvalidCallError):
-    """The server has the command or query, but its validators have refused an argument."""
-
-
 def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
     """Return the backoff for a client that waits for its servers without a deadline."""
     return Backoff(0.5, longest_s, jitter=True)
@@ -336,7 +332,7 @@ class Servers:
         if error.status is Status.INVALID_ARGUMENT and error.message.endswith(
             REFUSED_BY_VALIDATORS
         ):
-            error_class = ArgumentRefusedError
+            error_class = InvalidCallError
 
         result = error_class(
             f"server {self.targets[index]!r}: {error}{doubt}",

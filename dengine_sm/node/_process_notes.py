@@ -104,8 +104,14 @@ class HolderNote(_Note):
         self._write("")
 
     def is_shown(self) -> bool:
-        """Tell whether any live process shows a `HolderNote` in this directory."""
+        """Tell whether any live process shows a note of this kind in this directory."""
         return bool(_notes(self._data_dir, self._prefix))
+
+
+class FirstStartNote(HolderNote):
+    """A note that a worker shows if it has called `serve()` on an empty directory."""
+
+    _prefix = "first-start-"
 
 
 class GaveWayNote(_Note):

@@ -1,4 +1,4 @@
-"""Machines of both kinds that declare `needs_serve`, and connections to them."""
+"""Machines of both kinds, and connections to them."""
 
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ class User:
     email: str
 
 
-class Plain(Machine, strict=True, data_name="Shop"):
+class Plain(Machine, data_name="Shop"):
     count: int = 0
     users: Table[int, User]
 
@@ -50,16 +50,16 @@ class Plain(Machine, strict=True, data_name="Shop"):
         return self.count
 
 
-class Shop(Plain, needs_serve=True):
+class Shop(Plain):
     pass
 
 
 class Declared(Sum):
-    needs_serve = True
+    pass
 
 
 class DeclaredHundreds(Hundreds):
-    needs_serve = True
+    pass
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ from dengine_sm.rpc import _unix
 def code(text="a", *, version=1, loaded_ns=100, schema="schema", **fields):
     """Return the fingerprint of an application whose only module has the given text."""
     modules = {CLASS: schema, "application": text}
+    fields.setdefault("is_served", True)
     return CodeFingerprint("Sum", version, loaded_ns, modules, "", **fields)
 
 
@@ -99,7 +100,7 @@ class Worker:
             schema=own.modules[CLASS],
             deploys_at_start=is_custom,
         )
-        candidate = Candidate(own, may_run_node, is_client=directory.host is False)
+        candidate = Candidate(own, may_run_node, is_client=directory.needs_service)
 
         self.state = WorkerState(description, directory, candidate)
         self.clock = self.state.clock = ManualClock()
@@ -191,6 +192,7 @@ class Host:
 
     def worker(self, own=CODE, *, machine=Sum, is_custom=True, may_run_node=True, **settings):
         """Return a worker that has taken no step; `settings` are those of its `Directory`."""
+        settings.setdefault("is_served", not settings.get("is_temporary"))
         directory = attrs.evolve(self.directory, **settings)
         worker = Worker(directory, own, machine, is_custom, may_run_node)
         self._stack.push_async_callback(worker.close)

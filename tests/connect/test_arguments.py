@@ -35,10 +35,6 @@ ADDRESS = "127.0.0.1:1"
 HISTORY = HistorySection(max_age_s=60)
 
 
-class Service(Counter):
-    pass
-
-
 @pytest.fixture(autouse=True)
 def data(tmp_path, monkeypatch):
     warn_once.cache_clear()
@@ -55,7 +51,8 @@ def settings_of(where="./data", machine=Counter, **options):
 
 
 def directory_of(where="./data", **options):
-    return settings_of(where, **options).directory
+    settings = settings_of(where, **options)
+    return settings.service or settings.directory
 
 
 @pytest.mark.parametrize(
@@ -69,22 +66,23 @@ def directory_of(where="./data", **options):
         ({"max_staleness_s": "1"}, "max_staleness_s: expected a finite"),
         ({"max_staleness_s": -1}, "max_staleness_s: expected a finite"),
         ({"max_staleness_s": math.inf}, "max_staleness_s: expected a finite"),
-        ({"host": 1}, "host: expected True, False or None"),
-        ({"host": True, "readonly": True}, "host: True is only for a directory"),
-        ({"host": True, "machine": Service}, "host: the class has needs_serve=True"),
+        ({"host": True}, r"host: .*remove host=, and call serve\(\)"),
+        ({"host": False}, "host: only a process"),
+        ({"host": None}, "host: only a process"),
+        ({"host": True, "machine": Sum}, "host: only a process"),
+        ({"host": False, "where": ADDRESS}, "host: only a process"),
         ({"create": None}, "create: expected True or False"),
         ({"at": 1}, "at: expected readonly=True as well"),
         ({"at": "some day", "readonly": True}, "at: "),
         ({"history": 60}, "history: expected a HistorySection"),
         ({"history": HISTORY, "readonly": True}, "history: only for a directory"),
-        ({"history": HISTORY, "host": False}, "history: a connection with host=False"),
         ({"run_tasks": 0}, "run_tasks: expected True, False or None"),
-        ({"run_tasks": True, "host": False}, "run_tasks: only for a directory or a URL"),
+        ({"run_tasks": True, "readonly": True}, "run_tasks: only for a directory or a URL"),
         ({"backend": 1}, "backend: expected the name of a backend"),
         ({"backend": "file", "readonly": True}, "backend: only for a directory or a URL"),
         ({"backup": True}, "backup: expected a directory, a URL or False"),
         ({"backup": ""}, "backup: expected a directory, a URL or False"),
-        ({"backup": "./copy", "host": False}, "backup: only for a directory"),
+        ({"backup": "./copy", "readonly": True}, "backup: only for a directory"),
         ({"token": "secret"}, "token: only for addresses"),
         ({"machine": Sum, "readonly": True}, "readonly: only for a Machine"),
         ({"machine": Sum, "at": 0}, "at: only for a Machine"),
@@ -102,7 +100,6 @@ def test_a_wrong_keyword_is_refused(options, refusal):
     [
         {"readonly": True},
         {"local_queries": True},
-        {"host": True},
         {"history": HISTORY},
         {"backup": False},
         {"backend": "file"},
@@ -210,10 +207,10 @@ def test_backend_may_repeat_the_configured_storage():
 def test_create_false_refuses_to_begin_without_data(data):
     refusing = connect(Counter, data, create=False)
 
-    with pytest.raises(DEngineError, match="create=False"), refusing:
-        pass
+    with pytest.raises(DEngineError, match="create=False"):
+        refusing.serve()
 
-    assert not (data / "CLUSTER_ID").exists()
+    assert not data.exists()
     assert directory_of(create=False).config.node.require_data
 
 
@@ -264,12 +261,12 @@ def test_a_read_only_connection_shows_a_past_and_cannot_serve():
 
 
 def test_a_client_has_the_settings_of_the_service_only_while_it_serves():
-    settings = settings_of(configured(history=HISTORY), Service)
+    settings = settings_of(configured(history=HISTORY))
     client = settings.directory
     service = settings.service
 
-    assert (client.host, client.is_served, client.history) == (False, False, None)
-    assert (service.host, service.is_served, service.history) == (True, True, HISTORY)
+    assert (client.is_served, client.history) == (False, None)
+    assert (service.is_served, service.history) == (True, HISTORY)
     assert not client.config.server.enabled
     assert service.config.server.enabled
     assert not client.is_temporary
@@ -277,7 +274,7 @@ def test_a_client_has_the_settings_of_the_service_only_while_it_serves():
 
 def test_a_client_on_a_url_has_a_temporary_node_of_its_own_that_creates_no_log(url):
     service = directory_of(url)
-    client = directory_of(url, host=False)
+    client = settings_of(url).directory
 
     assert client.is_temporary
     assert not service.is_temporary
@@ -288,7 +285,7 @@ def test_a_client_on_a_url_has_a_temporary_node_of_its_own_that_creates_no_log(u
 def test_temporary_nodes_with_other_code_have_other_caches(url):
     machines = [Counter, Counter, Sum]
 
-    first, same, other = (connect(cls, url, host=False)._opener._directory for cls in machines)
+    first, same, other = (connect(cls, url)._opener._directory for cls in machines)
 
     assert first.path == same.path != other.path
 

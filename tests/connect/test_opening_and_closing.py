@@ -10,7 +10,7 @@ from datetime import timedelta
 
 import pytest
 from connect.election_clock import worker_state
-from connect.served_machines import STEPS, Declared, Plain
+from connect.served_machines import STEPS, Plain
 from support.applications import program
 from support.counter import OnDisk
 from support.polling import until
@@ -29,7 +29,6 @@ CELL = """
 
     class Cell(Sum):
         snapshot_format = "sum/1"
-        needs_serve = {needs_serve}
 """
 
 
@@ -94,6 +93,11 @@ def new(tmp_path, process):
         inherited.close()
 
 
+def serving(connection):
+    connection.serve()
+    return connection
+
+
 def is_open(connection):
     return connection._opener.stays_open()
 
@@ -106,7 +110,7 @@ def test_an_exit_closes_only_a_connection_that_is_open(new, process):
     assert not is_open(connection)
     assert process.at_exit == []
 
-    connection.open()
+    connection.serve()
     assert is_open(connection)
     node = worker_state(connection).node
 
@@ -145,7 +149,7 @@ def test_a_task_that_runs_at_a_stop_sends_its_command_to_the_same_node(
         counts.append(connection.execute(Plain.add))
 
     monkeypatch.setitem(STEPS, "add", add_during_the_stop)
-    connection.open()
+    connection.serve()
     node = worker_state(connection).node
     core = core_of(node)
     connection.execute(Plain.begin, "add")
@@ -198,6 +202,7 @@ def test_only_the_outermost_block_closes_the_connection(new):
     connection = new()
 
     with connection:
+        connection.serve()
         with connection:
             pass
         assert is_open(connection)
@@ -212,7 +217,7 @@ def test_a_command_that_waits_for_a_service_is_run_by_the_serve_of_its_own_conne
     monkeypatch.setattr(router, "FINISH_S", 0)
     monkeypatch.setattr(dispatcher_module, "FINISH_S", 0)
     monkeypatch.setattr(dispatcher_module, "_REACH_S", 120)
-    connection = new(Declared, timeout_s=120)
+    connection = new(timeout_s=120)
     of_client = connection._opener.dispatcher()
 
     with ThreadPoolExecutor() as threads:
@@ -227,7 +232,6 @@ def test_a_command_that_waits_for_a_service_is_run_by_the_serve_of_its_own_conne
 
 def test_a_close_that_waits_for_tasks_spares_a_serve_that_begins_meanwhile(new, monkeypatch):
     connection = new()
-    connection.open()
     closing = connection._opener.dispatcher()
     monkeypatch.setattr(closing, "finish_tasks", connection.serve)  # as another thread would
 
@@ -278,7 +282,8 @@ def test_a_start_that_may_wait_for_other_hosts_is_awaited(new, monkeypatch):
 def test_a_sandbox_closes_the_connections_to_its_directory_when_it_begins_and_ends(new, tmp_path):
     connection = new(Plain)
     elsewhere = new(where=tmp_path / "other")
-    elsewhere.open()
+    elsewhere.serve()
+    connection.serve()
     connection.execute(Plain.add)
 
     with sandbox(connection) as clock:
@@ -299,6 +304,7 @@ def add_after_next_close(connection, monkeypatch):
     def close_and_add():
         monkeypatch.setattr(connection._opener, "close", close)
         close()
+        connection.serve()
         connection.execute(Plain.add)
 
     close = connection._opener.close
@@ -312,7 +318,7 @@ def test_a_command_while_a_sandbox_begins_stays_outside_it(new, monkeypatch):
     with sandbox(connection):
         assert connection.query(Plain.read) == 0
 
-    assert connection.query(Plain.read) == 1
+    assert serving(connection).query(Plain.read) == 1
 
 
 def test_a_command_while_a_sandbox_ends_stays_inside_it(new, monkeypatch):
@@ -322,7 +328,7 @@ def test_a_command_while_a_sandbox_ends_stays_inside_it(new, monkeypatch):
         add_after_next_close(connection, monkeypatch)
 
     assert not is_open(connection)
-    assert connection.query(Plain.read) == 0
+    assert serving(connection).query(Plain.read) == 0
 
 
 def test_a_child_cannot_use_the_sandbox_of_its_parent(new, process):
@@ -345,7 +351,7 @@ def test_a_close_that_interrupts_a_local_query_does_not_wait_for_that_query(new)
                 connection.close()  # as a signal handler would
             return b"%d" % self.total
 
-    connection = new(Interrupted, local_queries=True)
+    connection = serving(new(Interrupted, local_queries=True))
     connection.execute(b"add 7")
     dispatcher = connection._opener.dispatcher()
 
@@ -366,8 +372,8 @@ def test_a_machine_may_open_and_close_only_what_does_not_wait_for_it(new):
     own = new(Calling)
     unopened = new(Calling)
     standby = new(Calling)
-    own.open()
-    standby.open()
+    own.serve()
+    standby.serve()
 
     for call in (own.open, unopened.close, standby.close):
         calls.append(call)
@@ -382,8 +388,8 @@ def test_a_machine_may_open_and_close_only_what_does_not_wait_for_it(new):
 # The cells of a notebook
 
 
-def cell(needs_serve=False):
-    machine = program(CELL.format(needs_serve=needs_serve)).Cell
+def cell():
+    machine = program(CELL).Cell
     machine.__module__ = "notebook"
     return machine
 
@@ -395,21 +401,21 @@ def test_a_cell_that_runs_again_closes_only_its_earlier_runs(new, tmp_path):
     same_run = new(machine)
     connection = new(machine)
     for other in (earlier, elsewhere):
-        other.open()
+        other.serve()
 
-    same_run.open()
+    same_run.serve()
     assert not is_open(earlier)
 
-    connection.open()
+    connection.serve()
     earlier._opener.dispatcher()
     assert all(map(is_open, [elsewhere, same_run, connection]))
 
 
 def test_a_client_in_a_later_cell_leaves_the_service_open(new):
-    service = new(cell(needs_serve=True))
+    service = new(cell())
     service.serve()
 
-    new(cell(needs_serve=True))._opener.dispatcher()
+    new(cell())._opener.dispatcher()
 
     assert is_open(service)
 
@@ -449,7 +455,7 @@ def test_a_child_forgets_its_parents_node_and_runs_none_on_inherited_storage(
     ids=["call", "with", "serve", "end of serve", "close", "another connection"],
 )
 def test_the_first_use_notices_a_fork_that_has_run_no_hooks(new, process, use):
-    connection = new(Declared)
+    connection = new()
     parents = connection._opener.dispatcher()
     process.fork(runs_hooks=False)
     assert not is_open(connection)
@@ -476,10 +482,10 @@ def test_a_child_leaves_its_parents_connection_to_a_shared_log_alone(new, proces
 def test_a_reader_lets_go_of_its_storage_before_a_fork_or_else_the_child_runs_no_node(
     new, process, tmp_path, runs_hooks
 ):
-    new(Counter, backend="sqlite").execute(Counter.add)
+    serving(new(Counter, backend="sqlite")).execute(Counter.add)
     reading = new(Counter, readonly=True)
-    beside = new(Counter, host=False)
-    elsewhere = new(host=False, where=tmp_path / "other")
+    beside = new(Counter)
+    elsewhere = new(where=tmp_path / "other")
     assert reading.query(Counter.read) == 1
     parents = reading._opener.reader()
 
@@ -493,7 +499,7 @@ def test_a_reader_lets_go_of_its_storage_before_a_fork_or_else_the_child_runs_no
 def test_a_child_does_not_share_the_storage_that_its_parents_reader_had_open(
     new, process, tmp_path
 ):
-    with new(Counter, backend="sqlite") as writing:
+    with new(Counter, backend="sqlite").serve() as writing:
         writing.execute(Counter.add)
         reading = new(Counter, readonly=True)
         assert reading.query(Counter.read) == 1
@@ -505,9 +511,9 @@ def test_a_child_does_not_share_the_storage_that_its_parents_reader_had_open(
 
 
 def test_local_queries_let_go_of_the_storage_before_a_fork_and_at_a_close(new, process):
-    new(Counter, backend="sqlite").execute(Counter.add)
+    serving(new(Counter, backend="sqlite")).execute(Counter.add)
     standby = new(Counter)
-    standby.open()
+    standby.serve()
     reading = new(Counter, readonly=True)
     for connection in (standby, reading):
         assert connection.query(Counter.read) == 1
@@ -532,9 +538,9 @@ def test_a_child_keeps_a_connection_that_its_parent_closes_from_being_finalized(
                 process.fork()
             super().save(path)
 
-    with new(where=tmp_path / "closed before"):
+    with new(where=tmp_path / "closed before").serve():
         pass
-    connection = new(Forking)
+    connection = serving(new(Forking))
     connection.execute(b"add 1")
     parents = connection._opener.dispatcher()
 
@@ -545,7 +551,7 @@ def test_a_child_keeps_a_connection_that_its_parent_closes_from_being_finalized(
 
 
 def test_a_child_forgets_both_dispatchers_of_a_serve_that_is_beginning(new, process):
-    connection = new(Declared)
+    connection = new()
     of_client = connection._opener.dispatcher()
     connection._opener.begin_serving("a call")
     of_service = connection._opener.dispatcher()
@@ -573,7 +579,7 @@ def test_a_child_warns_only_if_its_parent_runs_the_node_under_gevent(
     new, process, monkeypatch, caplog, has_gevent, is_primary, warns
 ):
     monkeypatch.setattr(opener, "is_patched", lambda: has_gevent)
-    connection = new(Declared)
+    connection = new()
     connection._opener.dispatcher()
     if is_primary:
         connection.serve()

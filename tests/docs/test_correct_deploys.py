@@ -22,7 +22,7 @@ FORWARDING = """def take_back(self, number: int) -> None:
 
 def warnings_of(old, new):
     scope = old.__scope__
-    periodic.adopt(scope.rows, type(old), time.time_ns() // 10**6, set(), False)
+    periodic.adopt(scope.rows, type(old), time.time_ns() // 10**6, set())
     return deployed(new, scope.commit()).warnings
 
 

@@ -38,10 +38,6 @@ class Call(ABC):
     """The number of attempts that have ended without a final result."""
     has_key = False
     """Whether the command has an idempotency key, and so can be repeated without a session."""
-    is_task = False
-    """Whether the call comes from a task. The election of the primary worker ranks processes that
-    send commands above those that only read, and the commands of tasks do not count for that.
-    """
     sending: set[object] | None = None
     """For a task's call, the set of that task's unfinished calls (`TaskCalls.sending`).
 

@@ -684,6 +684,9 @@ class CommandQueue:
                 return as_wrong_call(error)
             if self.is_closing:
                 return closed()
+            worker = self.sender.worker
+            if worker and (no_data := worker.error_after(time.monotonic() - call.began_s, error)):
+                return no_data
         elif not (call.session or call.has_key):  # a repetition could run the command twice
             return error
         elif isinstance(error, ClientError):

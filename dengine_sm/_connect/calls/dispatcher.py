@@ -107,7 +107,7 @@ class Dispatcher(LoopThread):
         """Commit a command at most once, and block until it has a result."""
         primary = self.worker.own.primary if self.worker else None
         outcome = None
-        is_direct = primary and not call.is_task and self._sender.may_send_directly(primary)
+        is_direct = primary and self._sender.may_send_directly(primary)
         may_skip_queue = is_direct and (self._sender.direct_sockets > 1 or self._queue.is_idle)
         if may_skip_queue and (socket := self._command_socket.take()):
             try:

@@ -149,6 +149,9 @@ class Router:
                         raise as_wrong_call(exc) from exc.__cause__
                     if exc.is_lasting:
                         raise lasting_like(exc, failure(str(exc), exc.code)) from exc.__cause__
+                    waited_s = self.timeout_s - backoff.left_s()
+                    if self.worker and (error := self.worker.error_after(waited_s, exc)):
+                        raise error.with_traceback(None) from None
                     if backoff.left_s() <= 0:
                         text = f"no result within {self.timeout_s:g} s: {exc}"
                         raise failure(text, exc.code) from exc

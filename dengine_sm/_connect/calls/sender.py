@@ -86,15 +86,15 @@ class Sender(ABC):
         return not worker.directory.has_own_log and bool(noted_cause(worker.directory.path))
 
     def route(self, calls: Sequence[Call]) -> Node | None:
-        """Tell the election of the calls; return the node if this process runs it, or else None.
+        """Return the node for the calls if this process runs it, or else None.
 
         Raises:
             Exception: no node can take the calls now; see `ElectionLoop.find_node`.
         """
         if (election := self.election) is None:
             return None
-        if not (election.worker.membership.has_commanded or all(call.is_task for call in calls)):
-            election.worker.note_command()
+        if election.worker.membership.is_put_off:
+            election.worker.membership.create()
         return election.find_node(not (calls and calls[0].may_have_run))
 
     @abstractmethod

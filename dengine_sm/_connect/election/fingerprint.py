@@ -39,8 +39,6 @@ class Description:
     """
     methods: Collection[str] = ()
     """The names of the machine's commands and queries."""
-    programs: list[str] = attrs.field(factory=list)
-    """The names of this process's program, as `loaded_code.program_names` returns them."""
     schedules: dict[str, str] = attrs.field(factory=dict)
     indexes: Declarations = frozenset()
     marks: dict[str, str] = attrs.field(factory=dict)
@@ -70,7 +68,7 @@ class GivesWay(IntEnum):
     Its code can still serve every call.
     """
     AWAITS_DEPLOY = 2
-    """The process's code is not deployed yet, and cannot serve every call until it is."""
+    """The process is one of 0.14.0 without `serve()`, and its code is not deployed yet."""
 
 
 @attrs.frozen
@@ -96,9 +94,9 @@ class CodeFingerprint:
     gives_way: int = 0
     """The reason why the process lets other code run the node, as a value of `GivesWay`."""
     has_commanded: bool = True
-    """Whether the process has sent a command or needed its own code; False while it only reads."""
+    """False only for a process of 0.14.0 that has not called `serve()`, and has only read."""
     is_deployed: bool = False
-    """Whether this code runs the node, and its schema has taken effect.
+    """Whether the schema of such a process has taken effect in the node that it runs.
 
     Code with another schema may then be unable to start.
     """
@@ -138,7 +136,7 @@ class CodeFingerprint:
         return self.is_edit_of(other) or self.settings not in ("", other.settings)
 
     def is_newer_than(self, other: CodeFingerprint) -> bool:
-        """Tell whether this code counts as newer than `other`, regardless of any commands sent.
+        """Tell whether this code counts as newer than `other`, regardless of `has_commanded`.
 
         Code is usually newer if it has a higher version, or if it differs and was loaded later.
         Rules 2 to 5 of `supersedes` give the details.
@@ -157,11 +155,11 @@ class CodeFingerprint:
     def supersedes(self, other: CodeFingerprint) -> bool:
         """Tell whether a process with this code should run the node in place of `other`.
 
-        A process that has sent no command never does. Otherwise the first rule that applies
+        A process of 0.14.0 that has only read never does. Otherwise the first rule that applies
         decides:
 
-        1. If their code differs and only this process has sent a command, this process wins. The
-           rule does not apply if this code gives way, or if `other` has deployed another schema.
+        1. If their code differs and `other` is such a process, this process wins. The rule does not
+           apply if this code gives way, or if `other` has deployed another schema.
         2. If `gives_way` differs, the lower value wins, provided that the code differs too. So a
            class that knows everything that is stored has priority, also during a rollback.
         3. The higher `version` wins.
@@ -213,6 +211,5 @@ def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprin
         imported_ns or boot_time_ns(),
         modules,
         digest(settings.encode()) if has_settings else "",
-        has_commanded=False,
         is_replaced=imported_ns is not None,
     )

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from dengine_sm._base.module_digests import MAIN, digest, is_frozen, loaded, modules_of
 
@@ -75,28 +73,6 @@ def is_file(defined_at: str) -> bool:
     path = Path(defined_at.rpartition(":")[0])
     # The parents are tested too, because the module may be inside a zip file.
     return is_frozen() or any(map(os.path.isfile, (path, *path.parents)))
-
-
-def program_names(machine: type[Any]) -> list[str]:
-    """Return the names by which a later start of this process's program is recognized.
-
-    Each name joins the script's name to that of the machine's class, or of an earlier version of
-    that class, as in `gunicorn:Shop`.
-
-    The script's folder and arguments are left out, since a deploy may change them. For an
-    interactive interpreter, the list is empty.
-    """
-    arguments = getattr(sys, "argv", None) or [""]
-    script = Path(arguments[0])
-    if hasattr(sys, "ps1") or script.name in ("", "-"):
-        return []
-
-    name = script.parent.name if script.stem == "__main__" else script.stem
-    if name == "-c":
-        name += " " + digest(repr(sys.orig_argv[-len(arguments) :][:1]).encode())
-
-    versions = [cls for cls in machine.__mro__ if vars(cls).get("data_name") == machine.data_name]
-    return sorted({f"{name}:{cls.__name__}" for cls in versions})
 
 
 def _classes_of(machine: type) -> Iterator[str]:

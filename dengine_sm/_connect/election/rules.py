@@ -1,28 +1,19 @@
-"""Decides which process is the primary worker of a directory, and whether its code is deployed.
+"""Decides which process is the primary worker of a directory.
 
-Every process follows the same rules. A process that serves counts as having sent a command. What
-the rules infer from the commands and queries of other processes must not change, because released
-programs rely on it, as they do on `inferred_service.py`. A *retention* is a `history=` setting,
-which says how much history the directory keeps.
+Every process follows the same rules. A *retention* is a `history=` setting, which says how much
+history the directory keeps.
 
-- Newer code takes the node over, but only after its process has sent a command, or has needed its
-  own code for a query. A script that only reads leaves a running service alone.
+- A client never asks to become the primary worker. Among the other processes, newer code takes the
+  node over.
 - Code with another schema checks its deploy before it challenges the primary worker, that is,
   before it asks that worker to step down; see `DeployCheck` in `worker.py`.
-- The primary worker deploys its code when a process with that code has sent a command, or when no
-  process has other code. A due timer is then reason enough, but a deploy that would lose data needs
-  the command.
 - A process sets the retention at most once, so no reconnect or takeover brings an old retention
-  back. A longer retention also takes effect when its process becomes the primary worker, and no
-  live process has other code.
+  back.
 - When an older worker takes over, its schedules return, unless a newer live process declares the
   stored schedules. Only a newer process edits a schedule that a live process declares.
 - A call of `serve()` takes the node over once, because the node deploys at its start. There is no
   takeover if the primary worker has deployed the same code through `serve()`, or has a higher
   version or a subclass.
-- A client never asks to become the primary worker.
-- A primary worker that is not the service leaves the node to a process that is the service, or
-  that can become it.
 - A primary worker whose code would answer other processes wrongly gives way, that is, it steps
   down for them. In a rollback, it gives way to the withdrawn release, which is the newer code that
   some workers still run. Only the first worker of the rollback then takes the node over to deploy.
@@ -33,7 +24,7 @@ which says how much history the directory keeps.
 
 from __future__ import annotations
 
-from enum import Enum, StrEnum, auto
+from enum import Enum, auto
 from typing import Protocol, TypeAlias, assert_never
 
 import attrs
@@ -49,7 +40,7 @@ class Candidate:
     may_run_node: bool = True
     """False if this process cannot open the storage."""
     is_client: bool = False
-    """Whether this process must not run the node: it awaits `serve()`, or has `host=False`."""
+    """Whether this process runs no node, because it has not called `serve()`."""
     primary: CodeFingerprint | None = None
     """The code of the primary worker, while that is another process and gets this process's calls.
     """
@@ -58,13 +49,6 @@ class Candidate:
     is_starting: bool = False
     is_superseded: bool = False
     """Whether another process should be the next primary worker, and so may try the lock first."""
-    is_outranked: bool = False
-    """Whether this process has stepped down for a process with a higher service rank."""
-    insists: bool = False
-    """Whether a call needs this process's code, although that code is not deployed yet.
-
-    This process then keeps the node during its start, instead of handing it to other code.
-    """
     has_set_retention: bool = False
     warned_of: CodeFingerprint | None = None
     """The primary worker's code, once this process has warned that other code runs its queries."""
@@ -92,71 +76,31 @@ class Others(Protocol):
         """Tell whether a live process has, or may have, another schema or other schedules."""
         ...
 
-    def have_commanded(self) -> bool:
-        """Tell whether a live process with the same schema and schedules has sent a command.
 
-        This process counts too.
-        """
-        ...
-
-
-class Happened(StrEnum):
-    """An event of the election that carries no data.
-
-    The members from `STARTED_OUTDATED` on are about deploys. The node of a `Machine` reports them
-    as strings, such as "timer_due", to `LiveProcesses.deploys_on`.
-    """
+class Happened(Enum):
+    """An event of the election that carries no data."""
 
     NODE_STARTING = auto()
     NODE_START_ENDED = auto()
     NODE_SERVING = auto()
     CHALLENGED = auto()
     """A standby worker has asked this process, which is the primary worker, to step down."""
-    OUTRANKED = auto()
-    """This process runs the node, but another live worker has a higher service rank.
-
-    For example, a script that only reads runs the node, and then the service starts.
-    """
     PRIMARY_LOST = auto()
     """This process's connection to the primary worker has ended."""
     NODE_FREE = auto()
     """The last primary worker, which may be this process, has released the directory's lock."""
-    COMMAND_CALLED = auto()
-    QUERY_FORWARDED = auto()
     PRIMARY_ANSWERS = auto()
     """A query of this process goes to the primary worker, which is another process.
 
     This is also reported when a new primary worker takes over while such a query or watch is open.
-    """
-    OWN_CODE_NEEDED = auto()
-    """A call needs this process's code.
-
-    A command is about to be sent, or the primary worker's code could not answer a query.
     """
     STARTED_OUTDATED = auto()
     """At the node's start, the stored schema has something that this code does not know.
 
     That happens in a rollback, after newer code has added a field, for example.
     """
-    STARTED_WITH_DROPS = auto()
-    """At the node's start, it turns out that deploying this code would drop stored data."""
     UP_TO_DATE = auto()
     """After a deploy, this code knows the whole stored schema."""
-    DEPLOY_POSSIBLE = auto()
-    """Commands have arrived that could deploy this code, but also run correctly without that."""
-    DEPLOY_NEEDED = auto()
-    """This code cannot run a command or a timer correctly without a deploy."""
-    TIMER_DUE = auto()
-    """This code is not deployed yet, and a timer is due or the code declares a new schedule.
-
-    The node asks whether that is reason enough to deploy, without waiting for a command.
-    """
-    LOSS_POSSIBLE = auto()
-    """The node is about to deploy for a timer or a schedule, and asks whether it may lose data.
-
-    Such a deploy could drop data, begin a new version, or remove a schedule with a missed run. That
-    is allowed only if a live process with this schema has sent a command.
-    """
 
 
 @attrs.frozen
@@ -199,9 +143,6 @@ class RetentionCompared:
     That is so if the stored retention is the same, or is the one that a newer live process
     declares.
     """
-    is_longer: bool
-    is_deploying: bool = False
-    """Whether the node is about to deploy this process's code, because commands have arrived."""
 
 
 Event: TypeAlias = Happened | PrimaryMet | SuccessorAnnounced | Failed | RetentionCompared
@@ -220,11 +161,7 @@ class Action(Enum):
 
     This process could not take over: it cannot open the storage, or its start has failed.
     """
-    REJOIN = auto()
-    """Reconnect to the primary worker and compare the code again, as this process now ranks higher.
-    """
     STEP_DOWN = auto()
-    DEPLOY = auto()
     STORE_RETENTION = auto()
     WARN = auto()
     """Log a warning that this process's queries run in a primary worker with other code."""
@@ -242,17 +179,6 @@ Decision: TypeAlias = tuple[Candidate, Action]
 def decide(own: Candidate, others: Others, event: Event) -> Decision:
     """Return the state of this process after an event, and what it has to do."""
     match event:
-        case Happened.COMMAND_CALLED | Happened.OWN_CODE_NEEDED | Happened.QUERY_FORWARDED if (
-            own.is_client
-        ):
-            return own, Action.NOTHING
-        case Happened.COMMAND_CALLED:
-            return (own, Action.NOTHING) if own.code.has_commanded else _claim(own)
-        case Happened.OWN_CODE_NEEDED:
-            return _insist(own)
-        case Happened.QUERY_FORWARDED:
-            is_later_version = own.primary is not None and own.code.version > own.primary.version
-            return _insist(own) if is_later_version else (own, Action.NOTHING)
         case Happened.PRIMARY_ANSWERS:
             other = own.primary if own.has_other_code else None
             warned_code = own.warned_of
@@ -272,14 +198,10 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
         case Happened.NODE_STARTING | Happened.NODE_START_ENDED:
             return attrs.evolve(own, is_starting=event is Happened.NODE_STARTING), Action.NOTHING
         case Happened.NODE_SERVING:
-            serving_state = attrs.evolve(
-                own, failure=None, is_superseded=False, is_outranked=False, warned_of=None
-            )
+            serving_state = attrs.evolve(own, failure=None, is_superseded=False, warned_of=None)
             return serving_state, Action.NOTHING
         case Happened.CHALLENGED:
             return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
-        case Happened.OUTRANKED:
-            return attrs.evolve(own, is_outranked=True), Action.STEP_DOWN
         case Failed(error):
             return attrs.evolve(own, failure=error), Action.NOTHING
 
@@ -287,25 +209,17 @@ def decide(own: Candidate, others: Others, event: Event) -> Decision:
             return _give_way(own, others, GivesWay.OUTDATED)
         case Happened.UP_TO_DATE:
             return _give_way(own, others, GivesWay.NO)
-        case Happened.DEPLOY_POSSIBLE | Happened.TIMER_DUE:
-            return own, Action.DEPLOY if _may_deploy(others) else Action.NOTHING
-        case Happened.LOSS_POSSIBLE:
-            return own, Action.DEPLOY if others.have_commanded() else Action.NOTHING
-        case RetentionCompared():
-            return _set_retention(own, others, event)
-        case Happened.STARTED_WITH_DROPS if _may_deploy(others):
-            # The drop makes a rollback impossible, so it waits for a command.
-            return own, Action.NOTHING
-        case Happened.DEPLOY_NEEDED if _may_deploy(others):
-            return own, Action.DEPLOY
-        case Happened.STARTED_WITH_DROPS | Happened.DEPLOY_NEEDED:
-            return _give_way(own, others, GivesWay.AWAITS_DEPLOY)
+        case RetentionCompared(is_settled):
+            return _set_retention(own, is_settled)
     assert_never(event)
 
 
 def _meet_primary(own: Candidate, event: PrimaryMet) -> Decision:
     """Decide whether this process follows the primary worker that it has just connected to."""
     primary = event.code
+    if own.is_client:
+        return attrs.evolve(own, primary=primary, failure=None), Action.FOLLOW
+
     must_deploy = event.must_deploy
     if must_deploy and own.code.is_edit_of(primary):
         if event.gave_way_ns > primary.loaded_ns:
@@ -332,9 +246,7 @@ def _meet_primary(own: Candidate, event: PrimaryMet) -> Decision:
 
 def _note_successor(own: Candidate, successor: CodeFingerprint) -> Decision:
     """Record whether this process lets the announced successor try the lock first."""
-    # A process that has sent no command lets the successor go first, even if both have the same
-    # code. If it took the lock, it would lose the node to the earlier primary worker.
-    defers = successor.supersedes(own.code) or not own.code.has_commanded
+    defers = not own.is_client and successor.supersedes(own.code)
     return attrs.evolve(own, is_superseded=defers), Action.NOTHING
 
 
@@ -344,9 +256,6 @@ def _turn_at_lock(own: Candidate, others: Others) -> Action:
     A process only pauses, and then tries the lock after all, because the successor may die before
     it takes the lock.
     """
-    if own.is_outranked and not own.code.has_commanded:
-        return Action.DEFER_LONGER
-
     is_second_choice = own.is_superseded or own.failure is not None
     gives_way = bool(own.code.gives_way) and others.have_other_schema()
     if is_second_choice and gives_way:
@@ -356,22 +265,17 @@ def _turn_at_lock(own: Candidate, others: Others) -> Action:
     return Action.COMPETE
 
 
-def _may_deploy(others: Others) -> bool:
-    return others.have_commanded() or not others.have_other_schema()
-
-
-def _set_retention(own: Candidate, others: Others, event: RetentionCompared) -> Decision:
+def _set_retention(own: Candidate, is_settled: bool) -> Decision:
     """Decide whether this process stores its declared retention now.
 
-    A shorter retention loses data, as dropping a field does, so it waits for a command or a deploy.
+    The retention is part of a deploy, so it waits while the primary worker has other code.
     """
     settled_state = attrs.evolve(own, has_set_retention=True)
-    if event.is_settled or own.has_set_retention or own.is_client:
+    if is_settled or own.has_set_retention or own.is_client:
         return settled_state, Action.NOTHING
-    is_harmless = event.is_longer and own.primary is None and not others.have_other_schema()
-    if not own.has_other_code and (own.code.has_commanded or event.is_deploying or is_harmless):
-        return settled_state, Action.STORE_RETENTION
-    return own, Action.NOTHING
+    if own.has_other_code:
+        return own, Action.NOTHING
+    return settled_state, Action.STORE_RETENTION
 
 
 def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
@@ -380,39 +284,12 @@ def _give_way(own: Candidate, others: Others, reason: GivesWay) -> Decision:
     This process steps down if a live process has another schema. The reason `GivesWay.NO` clears an
     earlier reason, and never makes it step down.
 
-    During the node's start, nothing changes if a call needs this process's code, or if the process
-    has given way for the same reason before.
+    During the node's start, nothing changes if the process has given way for the same reason
+    before.
     """
-    if own.is_starting and (own.insists or reason == own.code.gives_way):
+    if own.is_starting and reason == own.code.gives_way:
         return own, Action.NOTHING  # otherwise the workers might hand the node on forever
-    own = attrs.evolve(own, code=attrs.evolve(own.code, gives_way=reason), insists=False)
+    own = attrs.evolve(own, code=attrs.evolve(own.code, gives_way=reason))
     if reason and others.have_other_schema():
         return attrs.evolve(own, is_superseded=True), Action.STEP_DOWN
-    return own, Action.NOTHING
-
-
-def _insist(own: Candidate) -> Decision:
-    """Ask to become the primary worker, because a call needs this process's code.
-
-    This process may have left the node to other code earlier, because its own code was not deployed
-    yet. It now asks for the node all the same. Apart from that case, nothing changes if it has sent
-    a command before. Nothing changes either if no other process is the primary worker.
-    """
-    if own.primary is not None and own.code.gives_way == GivesWay.AWAITS_DEPLOY:
-        code = attrs.evolve(own.code, gives_way=GivesWay.NO)
-        return _claim(attrs.evolve(own, code=code, insists=True))
-    if own.primary is None or own.code.has_commanded:
-        return own, Action.NOTHING
-    return _claim(own)
-
-
-def _claim(own: Candidate) -> Decision:
-    """Mark this process as one that sends commands; only such a process may take the node over.
-
-    If the mark may change who should run the node, this process reconnects to the primary worker,
-    so that the two compare their code again.
-    """
-    own = attrs.evolve(own, code=attrs.evolve(own.code, has_commanded=True))
-    if own.primary is not None and (own.has_other_code or own.code.supersedes(own.primary)):
-        return attrs.evolve(own, primary=None, is_superseded=False), Action.REJOIN
     return own, Action.NOTHING

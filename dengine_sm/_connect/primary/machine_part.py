@@ -46,9 +46,6 @@ class PrimaryPart(Protocol):
     def has_plugin(self, source: MachineSource) -> bool:
         """Tell whether the machine's node opens files that a forked child cannot open again."""
 
-    def is_deployed(self, node: Node) -> bool:
-        """Tell whether this process's code has taken effect in its running node."""
-
     def deploy_check(self) -> DeployCheck | None:
         """Return a new check of whether this code can be deployed on the stored data.
 

@@ -80,7 +80,7 @@ class DeployCommit:
         state.deploy_error = ""
         state.is_deployed = self._targets.outline(target).is_empty
         if self._node.processes is not None and not state.bind(state.rows).unknown:
-            self._node.processes.deploys_on("up_to_date")
+            self._node.processes.note_up_to_date()
         if changes and state.is_deployed:
             logger.info("deployed: %s", "; ".join(map(str, changes)))
 

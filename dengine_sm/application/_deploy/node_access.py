@@ -7,29 +7,28 @@ from typing import Any, Protocol, runtime_checkable
 
 from dengine_sm._base.signatures import offered
 from dengine_sm._evaluation import EvaluationContext
-from dengine_sm.application._deploy.inferred_deploy import DeployEvent
-from dengine_sm.application._deploy.inferred_role import LocalProcesses
 from dengine_sm.application._model.schema_change import Declarations
 from dengine_sm.application._runtime.state import ApplicationState, Maintenance
 
 
-class Processes(LocalProcesses, Protocol):
-    """The processes that share a node through `connect`, as far as a deploy depends on them.
+class Processes(Protocol):
+    """The processes that share a node through `connect`, as far as a deploy depends on them."""
 
-    The primary worker among them may be a script that only reads.
-    """
-
-    is_serving: bool
-    """Whether the primary worker has called `serve()`."""
+    modules: dict[str, str]
+    """The digests of the modules that the primary worker had loaded when it connected."""
     is_closing: bool
     follows_same_code: bool
     """Whether the last primary worker was this process, or a process with the same code."""
 
-    def deploys_on(self, event: DeployEvent) -> bool:
-        """Report an event, such as a due timer, and tell whether to deploy now.
+    def note_outdated(self) -> None:
+        """Report that the stored schema has something that this code does not know.
 
-        The election of the primary worker decides, and may make this process step down instead.
+        The election of the primary worker may then make this process step down.
         """
+        ...
+
+    def note_up_to_date(self) -> None:
+        """Report that this code knows the whole stored schema."""
         ...
 
     def declarations(self) -> Declarations:

@@ -49,11 +49,6 @@ class Targets:
         changes = self.outline(target).changes
         return any(change.kind in kinds for change in changes) or self._has_unready()
 
-    def drops(self) -> bool:
-        """Tell whether this code removes a stored field."""
-        state = self._node.state()
-        return any(change.kind == "drop" for change in state.bind(state.rows).changes)
-
     def _has_unready(self) -> bool:
         """Tell whether the state has an index that release 0.2.0 has left partly built."""
         return bool(schema_change.unready_indexes(self._node.state().rows))
@@ -82,10 +77,4 @@ class Targets:
 
     def is_due_without_command(self, target: Target) -> bool:
         """Tell whether a deploy is made as soon as the other nodes allow it, without a command."""
-        if (processes := self._node.processes) is None:
-            return self._does(target, _AT_START)
-        outline = self.outline(target)
-        # A new unique index is urgent. Until it is deployed, other nodes could commit duplicates,
-        # and this code could then never be deployed.
-        is_urgent = bool(self._node.name) and outline.adds_unique and not outline.ends_way_back
-        return processes.is_serving or (is_urgent and processes.process.is_declared)
+        return self._node.processes is not None or self._does(target, _AT_START)

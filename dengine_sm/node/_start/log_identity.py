@@ -12,6 +12,20 @@ from dengine_sm.node._start.cache_expiry import delete_unused, set_aside
 from dengine_sm.node._state.data_directory import DataDirectory
 
 
+class LogNotCreatedError(CommitLogError):
+    """The shared log does not exist, and this node must not create it."""
+
+
+def log_not_created(name: str) -> LogNotCreatedError:
+    """Return the error for the missing log of the store with the given name."""
+    return LogNotCreatedError(
+        f"{name} does not exist, and creating a log is forbidden here; check the URL. If the log "
+        "was lost, run 'dengine-sm cluster seed' with a backup. Only for a first start, let a "
+        "service create it when it calls serve(), without create=False",
+        is_lasting=True,
+    )
+
+
 def replaced_log() -> DataLossError:
     """Return the error for a shared log that was deleted or replaced while this process used it.
 
@@ -74,12 +88,7 @@ async def check_log_identity(
         raise replaced_log()
 
     if not (identity or config.log.create):
-        raise CommitLogError(
-            f"{log.store.name} does not exist, and creating a log is forbidden here; check the "
-            "URL. If the log was lost, run 'dengine-sm cluster seed' with a backup. Only for a "
-            "first start, let a service create it when it calls serve(), without create=False",
-            is_lasting=True,
-        )
+        raise log_not_created(log.store.name)
 
     if cached_identity not in ("", identity) and is_cache(config):
         await in_thread(set_aside, directory, log.store.name)

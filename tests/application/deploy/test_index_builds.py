@@ -111,7 +111,7 @@ async def test_a_cluster_commits_during_the_check_and_shows_its_progress(tmp_pat
 
 @pytest.mark.slow
 async def test_only_a_new_value_waits_for_the_check_of_a_deploy_that_has_waited(
-    tmp_path, gate, monkeypatch, caplog
+    tmp_path, gate, monkeypatch
 ):
     monkeypatch.setattr(coordinator, "_SHORT_CHECK_S", 0.01)
     old, new = site(), site(UNIQUE, *DROP)
@@ -121,9 +121,7 @@ async def test_only_a_new_value_waits_for_the_check_of_a_deploy_that_has_waited(
         gate.is_open.set()
         node = await cluster.start(new)
         await node.execute(new.do, "self.users[1].age = 5")
-        assert "nothing refuses a duplicate" not in caplog.text
-        await node.execute(new.do, "self.users[50] = User('eve')")
-        assert "unique index 'name'" in caplog.text
+        await service.execute(old.do, "self.users[50] = User('eve')")
 
         gate.is_open.clear(), gate.is_reached.clear()
         await service.stop()
@@ -138,8 +136,8 @@ async def test_only_a_new_value_waits_for_the_check_of_a_deploy_that_has_waited(
 
 
 @pytest.mark.slow
-async def test_a_strict_machine_writes_no_value_of_a_unique_index_that_waits(tmp_path):
-    old, new = site(), site(UNIQUE, *DROP, ("dropped=", "strict=True, dropped="))
+async def test_a_command_writes_no_value_of_a_unique_index_that_waits(tmp_path):
+    old, new = site(), site(UNIQUE, *DROP)
     async with Cluster(tmp_path) as cluster:
         service = await cluster.start(old)
         await service.execute(old.do, FILL)

@@ -18,7 +18,6 @@ from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.target import resolve
-from dengine_sm.application._containers.layout import NEXT_DUE
 from dengine_sm.application._deploy.progress import CheckProgress, recorded
 from dengine_sm.application._model import periodic
 from dengine_sm.application._runtime.executor import Evaluation
@@ -29,15 +28,13 @@ from dengine_sm.node._role import Role
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-LENIENT = "strict=True, needs_serve=True", "strict=False"
 COUPONS = "visits: int = 0", "visits: int = 0; coupons: int = 0"
-NO_COUPONS = "strict=False", "strict=False, dropped=['coupons']"
+NO_COUPONS = "(Machine", "(Machine, dropped=['coupons']"
 UNIQUE = "Table[int, Customer]", "Table[int, Customer] = table(unique=['street'])"
 ADD_DUPLICATE = "self.customers.add(Customer('n', '1 Elm'))"
 VISIT = "self.visits += 1"
 LIKES = "visits: int = 0", "visits: int = 0; likes: int = 0"
 LIKE = "self.likes += 1"
-LIKE_LATER = f"self.call_later(timedelta(seconds=5), Shop.do, {LIKE!r})"
 HOURLY = (
     "    @query",
     """
@@ -50,7 +47,7 @@ HOURLY = (
 
 
 def shop(*edits):
-    return edited(OLD, LENIENT, *edits).Shop
+    return edited(OLD, *edits).Shop
 
 
 def with_index():
@@ -68,22 +65,13 @@ class Hosts:
         self.worker = None
         """The state of the process that was started last as a primary worker."""
 
-    async def start(
-        self, machine, *, serves=None, is_failover=False, has_commanded=True, has_rival=False
-    ):
-        """Start a `Node`; unless `serves` is None, as the primary worker of `connect`.
-
-        With `has_rival`, another worker of its host counts as live, and as having other code.
-        """
+    async def start(self, machine, *, serves=False, is_failover=False):
+        """Start a `Node`; with `serves`, as the primary worker of `connect`."""
         path = self._directory / f"host-{next(self._numbers)}"
         role = Role()
-        if serves is not None:
-            role = Role(processes=self._processes(machine, path, serves))
+        if serves:
+            role = Role(processes=self._processes(machine, path))
             role.processes.follows_same_code = is_failover
-            if has_commanded:
-                self.worker.note_command()
-            if has_rival:
-                self.worker.have_other_schema = lambda: True
 
         log = SharedLog(path / "log", VirtualStore(self._directory / "log.db"), timeout_s=10)
         node = build_as(role, builder(machine, path).commit_log(log))
@@ -91,8 +79,8 @@ class Hosts:
         await node.start()
         return node
 
-    def _processes(self, machine, path, serves):
-        directory = resolve(path).as_service() if serves else resolve(path)
+    def _processes(self, machine, path):
+        directory = resolve(path).as_service()
         description = machine.__hosted__().describe()
         own = Candidate(fingerprint_of(description, directory))
         self.worker = WorkerState(description, directory, own)
@@ -162,16 +150,14 @@ async def during_the_check(hosts, check, machine):
 # Deploys that succeed
 
 
-@pytest.mark.parametrize(("serves", "is_deployed"), [(None, True), (True, True), (False, False)])
-async def test_a_node_or_a_worker_that_serves_deploys_an_index_at_its_start(
-    hosts, serves, is_deployed
-):
+@pytest.mark.parametrize("serves", [False, True])
+async def test_a_node_or_a_worker_that_serves_deploys_an_index_at_its_start(hosts, serves):
     old, _ = await hosts.start_old()
     await old.stop()
 
     node = await hosts.start(with_index(), serves=serves)
 
-    assert state_of(node).is_deployed is is_deployed
+    assert state_of(node).is_deployed
 
 
 async def test_a_worker_that_serves_stores_a_new_schedule_at_its_start(hosts):
@@ -182,19 +168,6 @@ async def test_a_worker_that_serves_stores_a_new_schedule_at_its_start(hosts):
     assert [*periodic.stored_in(state_of(node).rows)] == ["tick"]
 
 
-async def test_a_worker_that_does_not_serve_ends_a_schedule_only_with_a_command(hosts):
-    old, _ = await hosts.start_old(shop(HOURLY))
-    await old.stop()
-    machine = shop(HOURLY, ("@every(timedelta(hours=1))", ""))
-    node = await hosts.start(machine, serves=False)
-
-    await node.tick()
-    assert periodic.stored_in(state_of(node).rows)
-
-    await node.execute(machine.do, VISIT)
-    assert not periodic.stored_in(state_of(node).rows)
-
-
 async def test_a_worker_with_older_code_than_the_state_would_give_way(hosts):
     await hosts.start_old(shop())
     await hosts.start(shop(COUPONS), serves=True)
@@ -202,36 +175,6 @@ async def test_a_worker_with_older_code_than_the_state_would_give_way(hosts):
     await hosts.start(shop(), serves=True)
 
     assert hosts.worker.own.code.gives_way == GivesWay.OUTDATED
-
-
-async def test_a_worker_that_only_reads_leaves_deploys_and_timers_to_the_service_until_that_stops(
-    hosts,
-):
-    old, run = await hosts.start_old(shop())
-    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
-    machine = shop(COUPONS)
-    node = await hosts.start(machine, serves=False, has_commanded=False)
-
-    await node.tick()
-    assert not state_of(node).runs_jobs
-    assert not state_of(node).is_deployed
-
-    await old.stop()
-    await until(lambda: state_of(node).is_deployed)
-
-
-async def test_a_worker_that_becomes_the_service_runs_a_stored_timer_without_a_command(hosts):
-    old, run = await hosts.start_old(shop())
-    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
-    machine = shop()
-    node = await hosts.start(machine, serves=False, has_commanded=False)
-    assert not state_of(node).runs_jobs
-
-    await old.stop()
-    await asyncio.sleep(6)
-
-    assert not state_of(node).watched[NEXT_DUE]
-    assert await node.query(machine.ask, "self.visits") == "1"
 
 
 async def test_a_drop_waits_until_a_killed_node_counts_as_gone(hosts):
@@ -273,18 +216,6 @@ async def test_a_timer_that_needs_a_new_field_deploys_it(hosts):
     assert await node.query(machine.ask, "self.coupons") == "1"
 
 
-async def test_a_due_timer_deploys_for_a_worker_that_does_not_serve(hosts):
-    old, run = await hosts.start_old(shop())
-    await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
-    await old.stop()
-    node = await hosts.start(shop(COUPONS), serves=False)
-
-    await asyncio.sleep(1)
-    assert not state_of(node).is_deployed
-
-    await until(lambda: state_of(node).is_deployed)
-
-
 async def test_commands_go_on_during_a_long_check_and_the_deploy_follows_it(hosts, check):
     machine = with_index()
     node = await during_the_check(hosts, check, machine)
@@ -323,17 +254,29 @@ async def test_a_command_that_the_new_index_must_check_waits_for_the_deploy(host
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-async def test_the_command_that_causes_a_deploy_waits_only_for_a_short_check(hosts, check, is_long):
+async def test_a_command_during_a_deploy_waits_only_for_a_short_check(hosts, check, is_long):
     old, _ = await hosts.start_old()
     machine = with_index()
-    node = await hosts.start(machine, serves=False)
-    await old.stop()
+    node = await hosts.start(machine, serves=True)
     if is_long:
         check.hold()
+    await old.stop()
+    await until(lambda: not node._core.committer.evaluator._deployer.offer.peers.other_code)
 
     await node.execute(machine.do, VISIT)
 
     assert state_of(node).is_deployed is not is_long
+
+
+async def test_a_removed_schedule_ends_once_the_older_node_has_stopped(hosts):
+    old, _ = await hosts.start_old(shop(HOURLY))
+    node = await hosts.start(shop(HOURLY, ("@every(timedelta(hours=1))", "")), serves=True)
+    assert periodic.stored_in(state_of(node).rows)
+
+    await old.stop()
+    await asyncio.sleep(3601)
+
+    assert not periodic.stored_in(state_of(node).rows)
 
 
 async def test_a_migration_that_has_waited_runs_once_when_the_older_node_stops(hosts):
@@ -349,123 +292,19 @@ async def test_a_migration_that_has_waited_runs_once_when_the_older_node_stops(h
     assert release.RUNS == [1, 2]
 
 
-async def test_the_check_before_a_timers_deploy_shows_its_progress_to_the_other_nodes(hosts, check):
+async def test_the_check_before_a_waiting_deploy_shows_its_progress_to_the_other_nodes(
+    hosts, check
+):
     old, run = await hosts.start_old()
     await run(f"self.call_later(timedelta(seconds=5), Shop.do, {VISIT!r})")
-    node = await hosts.start(with_index(), serves=False)
-    await old.stop()
+    node = await hosts.start(with_index(), serves=True)
     check.hold()
+    await old.stop()
 
     await until(lambda: recorded(state_of(node).rows))
 
     check.may_end.set()
     await until(lambda: state_of(node).is_deployed)
-
-
-# Workers that have only read
-
-
-async def start_reader(hosts, machine, statement=VISIT, **options):
-    """Start a worker that has sent no command, after an older node has run a statement and gone."""
-    old, run = await hosts.start_old()
-    await run(statement)
-    await old.stop()
-    return await hosts.start(machine, serves=False, has_commanded=False, **options)
-
-
-@pytest.mark.parametrize(
-    ("edits", "has_rival", "gives_way"),
-    [
-        ([NO_COUPONS], True, GivesWay.AWAITS_DEPLOY),
-        ([NO_COUPONS], False, GivesWay.NO),
-        ([COUPONS, LIKES], True, GivesWay.NO),
-    ],
-)
-async def test_a_reader_gives_way_at_its_start_only_if_it_drops_a_field_beside_other_code(
-    hosts, edits, has_rival, gives_way
-):
-    await start_reader(hosts, shop(*edits), has_rival=has_rival)
-
-    assert hosts.worker.own.code.gives_way == gives_way
-    assert hosts.worker.leave.is_set() is bool(gives_way)
-
-
-async def test_a_reader_beside_other_code_hands_over_only_for_a_command_that_needs_its_deploy(
-    hosts,
-):
-    machine = shop(COUPONS, LIKES)
-    node = await start_reader(hosts, machine, has_rival=True)
-
-    await node.execute(machine.do, VISIT)
-    assert not hosts.worker.leave.is_set()
-
-    with pytest.raises(NotRunningError, match="hands the node over"):
-        await node.execute(machine.do, LIKE)
-    assert hosts.worker.leave.is_set()
-    assert not state_of(node).is_deployed
-
-
-async def test_a_reader_deploys_no_needed_field_while_another_node_has_other_code(hosts):
-    machine = shop(COUPONS, LIKES)
-    node = await start_reader(hosts, machine)
-    await hosts.start(shop(COUPONS), serves=False, has_commanded=False)
-    await node.query(machine.ask, "0")  # so that it has read the other node's offer
-
-    with pytest.raises(DeployPending):
-        await node.execute(machine.do, LIKE)
-
-    assert state_of(node).runs_jobs
-    assert not state_of(node).is_deployed
-
-
-async def test_a_reader_that_drops_a_field_runs_no_command_beside_other_code(hosts):
-    machine = shop(NO_COUPONS)
-    node = await start_reader(hosts, machine, has_rival=True)
-
-    with pytest.raises(NotRunningError, match="hands the node over"):
-        await node.execute(machine.do, VISIT)
-
-    assert not state_of(node).is_deployed
-
-
-async def test_a_timer_that_needs_a_new_field_makes_no_reader_drop_another(hosts):
-    machine = shop(NO_COUPONS, LIKES)
-    node = await start_reader(hosts, machine, LIKE_LATER)
-
-    await asyncio.sleep(6)
-    assert state_of(node).runs_jobs
-    assert not state_of(node).is_deployed
-
-    await node.execute(machine.do, VISIT)
-    assert state_of(node).is_deployed
-
-
-async def test_a_timer_makes_a_reader_deploy_a_new_field_but_no_new_version(hosts):
-    later_version = "\nclass Later(Shop, version=2): ...\n"
-    release = edited(OLD + later_version, LENIENT, COUPONS, LIKES)
-    node = await start_reader(hosts, release.Later, LIKE_LATER)
-
-    await until(lambda: not state_of(node).watched[NEXT_DUE])
-
-    assert await node.query(release.Shop.ask, "self.likes") == "1"
-    assert state_of(node).version == 1
-
-
-async def test_a_reader_abandons_its_check_when_another_node_becomes_the_service(hosts, check):
-    old, _ = await hosts.start_old()
-    machine = with_index()
-    node = await hosts.start(machine, serves=False, has_commanded=False)
-    await old.stop()
-    await until(lambda: state_of(node).runs_jobs)
-    check.hold()
-    await node.execute(machine.do, VISIT)
-    _, checking = node._core.committer.evaluator._deployer._checking
-
-    await hosts.start(shop(COUPONS))
-
-    await until(checking.cancelled)
-    assert not state_of(node).runs_jobs
-    assert not state_of(node).is_deployed
 
 
 # Deploys that fail
@@ -502,11 +341,10 @@ async def test_a_node_goes_on_after_a_late_duplicate_and_deploys_once_that_is_go
     await node.execute(machine.do, VISIT)
     assert caplog.text.count("the deploy does not take effect") == 1
 
-    caplog.clear()
-    await node.execute(machine.do, ADD_DUPLICATE)
-    assert "street" in caplog.text  # the warning that the index is not enforced
+    with pytest.raises(DeployPending, match="street"):
+        await node.execute(machine.do, ADD_DUPLICATE)
 
-    await node.execute(machine.do, "del self.customers[3], self.customers[4]")
+    await node.execute(machine.do, "del self.customers[3]")
     another = await hosts.start(shop(COUPONS))
     await another.stop()
     await until(lambda: state_of(node).is_deployed)
@@ -518,16 +356,12 @@ async def test_a_primary_worker_that_cannot_deploy_steps_down_unless_it_has_peer
     machine = with_index()
     if has_peer:
         await hosts.start(machine)
-    node = await hosts.start(machine, serves=False)
+    node = await hosts.start(machine, serves=True)
     await run(ADD_DUPLICATE)
+
     await old.stop()
 
-    if has_peer:
-        await node.execute(machine.do, VISIT)
-    else:
-        with pytest.raises(NotRunningError, match="cannot be deployed"):
-            await node.execute(machine.do, VISIT)
-
+    await until(lambda: state_of(node).deploy_error)
     assert hosts.worker.leave.is_set() is not has_peer
     assert state_of(node).deploy_error == "SchemaError"
 

@@ -73,10 +73,10 @@ def test_a_postponed_run_keeps_its_time_through_an_edit():
     new = billing("@cron('0 6 1 * *')").Billing
     scope = old().__scope__
     now_ms = in_ms("02-01T03:00")
-    periodic.adopt(scope.rows, old, in_ms("01-20T00:00"), set(), False)
+    periodic.adopt(scope.rows, old, in_ms("01-20T00:00"), set())
     scope.timers[1] = scope.timers[1]._replace(by_wall_clock=0, due_ms=1000)
 
-    periodic.adopt(scope.rows, new, now_ms, set(), False)
+    periodic.adopt(scope.rows, new, now_ms, set())
 
     due = periodic.due_of(new.bill, scope.rows, now_ms, scope.timers[1])
     assert due == datetime(2020, 2, 1, 2, tzinfo=UTC)
@@ -124,11 +124,11 @@ def edit_at(time, old, new, since=None):
         billing(one if one.startswith("@") else f"@cron({one!r})").Billing for one in (old, new)
     )
     scope = before().__scope__
-    periodic.adopt(scope.rows, before, in_ms(since or time), set(), False)
+    periodic.adopt(scope.rows, before, in_ms(since or time), set())
 
     [edit] = periodic.preview(scope.rows, after, in_ms(time)).edited
 
-    assert [edit] == periodic.adopt(scope.rows, after, in_ms(time), set(), False).edited
+    assert [edit] == periodic.adopt(scope.rows, after, in_ms(time), set()).edited
     assert periodic.preview(scope.rows, after, in_ms(time)).edited == []
     if edit.new_next_run and not since:
         assert datetime.fromisoformat(edit.new_next_run).timestamp() == scope.timers[1].due_ms / 1e3

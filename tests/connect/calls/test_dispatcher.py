@@ -112,7 +112,6 @@ def worker(dispatcher):
     [
         ("none", b"directly"),
         ("no primary worker", b"queued"),
-        ("a task", b"queued"),
         ("other code", b"queued"),
         ("a batch to join", b"queued"),
         ("a batch, but further sockets", b"directly"),
@@ -131,7 +130,6 @@ def test_a_blocking_call_skips_the_queue_only_if_nothing_speaks_against_it(
         node.direct_sockets = 2
     call = PlainCall(b"queued")
     call.has_key = True
-    call.is_task = obstacle == "a task"
 
     result = dispatcher.execute(call)
     monkeypatch.undo()  # a close waits until the queue is idle

@@ -6,8 +6,6 @@ import pytest
 
 from dengine_sm._connect.calls import sender as sender_module
 from dengine_sm._connect.custom.sender import CustomSender
-from dengine_sm._connect.election.fingerprint import GivesWay
-from dengine_sm._connect.election.rules import Action, Happened
 from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.application._hosted.connect.sender import MachineSender
 from dengine_sm.client import Client
@@ -16,29 +14,18 @@ NODE = SimpleNamespace(machine_class=SimpleNamespace(version=1))
 
 
 class Election:
-    """Stands for the election and its state, and records the events that it is told of."""
+    """Stands for the election and its state."""
 
     def __init__(self, path):
         self.worker = self
         self.directory = SimpleNamespace(path=path, command_socket=path / "s", has_own_log=True)
-        self.membership = SimpleNamespace(has_commanded=False)
-        self.own = SimpleNamespace(primary=None, code=SimpleNamespace(gives_way=GivesWay.NO))
+        self.membership = SimpleNamespace(is_put_off=False)
+        self.own = SimpleNamespace(primary=None)
         self.node = None
-        self.action = Action.NOTHING
-        self.events = []
 
     def find_node(self, is_known):
         self.was_known = is_known
         return self.node
-
-    def note_command(self):
-        self.events.append(Happened.COMMAND_CALLED)
-
-    def report_call(self, event):
-        self.events.append(event)
-
-    def report(self, event):
-        return self.action
 
 
 @pytest.fixture
@@ -51,28 +38,8 @@ def sender(election, tmp_path):
     return MachineSender(Client(f"unix:{tmp_path}/unused"), election)
 
 
-def call_of_version_2(*, is_task=False):
-    return MachineCall([2, "add", []], b"", "", is_task)
-
-
-@pytest.mark.parametrize(
-    ("node", "has_commanded", "are_tasks", "events"),
-    [
-        (None, False, [True, False], [Happened.COMMAND_CALLED, Happened.OWN_CODE_NEEDED]),
-        (None, True, [False], [Happened.OWN_CODE_NEEDED]),
-        (None, False, [True], []),
-        (NODE, False, [False], [Happened.COMMAND_CALLED]),
-        (NODE, True, [False], []),
-    ],
-)
-def test_the_commands_of_tasks_do_not_count_in_the_election(
-    sender, election, node, has_commanded, are_tasks, events
-):
-    election.node = node
-    election.membership.has_commanded = has_commanded
-
-    assert sender.route([call_of_version_2(is_task=is_task) for is_task in are_tasks]) is node
-    assert election.events == events
+def call_of_version_2():
+    return MachineCall([2, "add", []], b"", "")
 
 
 @pytest.mark.parametrize("may_have_run", [False, True])
@@ -85,37 +52,14 @@ def test_the_election_learns_whether_the_calls_may_have_run(sender, election, ma
     assert election.was_known != may_have_run
 
 
-def test_a_task_sends_the_deployed_version_unless_its_process_may_deploy(sender, election):
-    calls = [call_of_version_2(is_task=True), call_of_version_2()]
-    for node, action, versions in [
-        (NODE, Action.NOTHING, [1, 2]),
-        (NODE, Action.DEPLOY, [2, 2]),
-        (None, Action.NOTHING, [2, 2]),
-    ]:
-        election.node = node
-        election.action = action
+def test_no_command_is_sent_before_a_membership_file_that_was_put_off(sender, election):
+    created = []
+    election.membership = SimpleNamespace(is_put_off=True, create=lambda: created.append(True))
 
-        sender.route(calls)
+    assert not sender.may_send_directly("the primary worker's code")
+    sender.route([call_of_version_2()])
 
-        assert [call.version for call in calls] == versions
-
-
-@pytest.mark.parametrize(
-    ("has_commanded", "gives_way", "may_send"),
-    [
-        (True, GivesWay.NO, True),
-        (True, GivesWay.OUTDATED, True),
-        (True, GivesWay.AWAITS_DEPLOY, False),
-        (False, GivesWay.NO, False),
-    ],
-)
-def test_no_command_skips_the_election_while_that_has_to_know_of_it(
-    sender, election, has_commanded, gives_way, may_send
-):
-    election.membership.has_commanded = has_commanded
-    election.own.code.gives_way = gives_way
-
-    assert sender.may_send_directly("the primary worker's code") == may_send
+    assert created
 
 
 @pytest.mark.parametrize(

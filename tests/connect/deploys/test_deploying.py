@@ -1,20 +1,17 @@
-"""Connections with different code on one directory. The one made last supersedes the others."""
+"""Connections with different code on one directory. The last to serve supersedes the others."""
 
 from __future__ import annotations
 
-import sys
 from contextlib import suppress
 from decimal import Decimal
 
 import pytest
 from connect.site_calls import do, show
 from support.applications import program
-from support.polling import until
 from support.site import site, source, version_2
 
 from dengine_sm import IdempotencyKeyReused, Rejected, UniqueViolation, UnreadableResult, connect
 from dengine_sm.application import SchemaError
-from dengine_sm.config import NodeConfig, NodeSection, ServerSection
 
 UNIQUE = "table()", "table(unique=['name'])"
 
@@ -27,7 +24,7 @@ def accepts_duplicate(connection):
 
 @pytest.fixture
 def data(tmp_path):
-    with connect(site(), tmp_path) as first:
+    with connect(site(), tmp_path).serve() as first:
         do(first, "self.users[1] = User('ann'); self.queue.append(User('bob'))")
     return tmp_path
 
@@ -43,14 +40,14 @@ def data(tmp_path):
         (site(("(Machine)", "(Machine, dropped=['queue'])"), ("queue: list[User]", "")), "0", 0),
     ],
 )
-def test_a_primary_worker_that_only_queries_changes_no_schema(data, edited, query, expected):
-    with connect(site(), data) as service, connect(edited, data) as script:
+def test_a_client_that_queries_changes_no_schema(data, edited, query, expected):
+    with connect(site(), data).serve() as service, connect(edited, data) as script:
         show(script, query.replace("[2]", "[1]"))
         do(service, "self.users[2] = User('eve')")
 
         assert show(script, query) == repr(expected)
 
-    with connect(site(Site="motto: str = ''"), data) as next_deploy:
+    with connect(site(Site="motto: str = ''"), data).serve() as next_deploy:
         do(next_deploy, "self.users[3] = self.users[1]")
         assert show(next_deploy, "self.users[2].name, len(self.queue)") == "('eve', 1)"
 
@@ -60,47 +57,19 @@ COUNT = "@query\n    def count(self) -> int:\n        return len(self.users)"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("more", ["", version_2()])
-def test_code_that_would_drop_a_field_gives_way_until_its_first_command(data, more):
+def test_code_that_would_drop_a_field_drops_it_only_when_it_serves(data, more):
     edited = site(("age: int = 0", "__dropped__ = 'age'"), Site=COUNT, more=more)
 
-    with connect(site(), data) as service, connect(edited, data) as script:
+    with connect(site(), data).serve() as service, connect(edited, data) as script:
         assert show(service, "self.users[1].age") == "0"
         assert script.query(edited.count) == 1
         do(service, "self.users[1].age = 7; self.users[2] = User('eve')")
         assert (show(script, "len(self.users)"), script.query(edited.count)) == ("2", 2)
         do(service, "assert self.users[1].age == 7")
 
+        script.serve()
         do(script, "assert not hasattr(self.users[1], 'age')")
         assert show(service, "len(self.users)") == "2"
-
-
-@pytest.mark.slow
-def test_a_script_gives_way_when_anothers_call_needs_its_addition(data):
-    edited = site(("exec(code", "self.calls += 1; exec(code"), Site="calls: int = 0")
-
-    with connect(site(), data) as service, connect(edited, data) as script:
-        assert show(script, "self.calls") == "0"
-        do(service, "pass")
-
-    with connect(site(Site="motto: str = ''"), data) as next_deploy:
-        do(next_deploy, "pass")
-
-
-@pytest.mark.slow
-def test_a_script_that_has_given_way_leaves_the_node_to_rolled_back_code(data, caplog):
-    with connect(site(Site="motto: str = ''"), data) as new:
-        do(new, "pass")
-    edited = site(
-        ("exec(code", "self.calls += 1; exec(code"), Site="motto: str = ''\n    calls: int = 0"
-    )
-
-    with connect(site(), data) as service, connect(edited, data):
-        do(service, "pass")
-        with caplog.at_level("INFO"):
-            for _ in range(5):
-                do(service, "pass")
-
-    assert "takes over" not in caplog.text
 
 
 def test_a_query_that_catches_errors_reads_a_new_index(data):
@@ -112,42 +81,10 @@ def test_a_query_that_catches_errors_reads_a_new_index(data):
         assert script.query(edited.find) == 1
 
 
-REPORT = """
-import threading
-from dengine_sm import after_commit, task
-
-has_service = threading.Event()
-
-@task
-def report_back() -> None:
-    has_service.wait()
-    connection.execute(Site.do, "self.users[1].age = 9")
-"""
-
-
-@pytest.mark.slow
-def test_the_tasks_that_a_script_runs_deploy_nothing(data):
-    old, edited = site(more=REPORT), site(more=version_2())
-
-    config = NodeConfig(
-        NodeSection(data_dir=data, run_tasks=False), server=ServerSection(enabled=False)
-    )
-    with connect(old, config) as service:
-        do(service, "after_commit(report_back)")
-    script = sys.modules[old.__module__].connection = connect(edited, data)
-
-    with script, connect(old, data) as service:
-        sys.modules[old.__module__].has_service.set()
-        until(lambda: show(service, "self.users[1].age") == "9")
-
-    with connect(site(), data) as service:
-        do(service, "pass")
-
-
 def test_an_index_on_a_new_field_has_the_default_that_is_stored(data):
     field = "token: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)"
 
-    with connect(site(("table()", "table(indexes=['token'])"), User=field), data) as new:
+    with connect(site(("table()", "table(indexes=['token'])"), User=field), data).serve() as new:
         token = show(new, "self.users[1].token")
         do(new, "self.queue.clear()")
 
@@ -156,10 +93,10 @@ def test_an_index_on_a_new_field_has_the_default_that_is_stored(data):
 
 @pytest.mark.slow
 def test_older_code_runs_the_node_only_when_no_newer_process_is_left(data):
-    with connect(site(User="nick: str = ''"), data) as new:
+    with connect(site(User="nick: str = ''"), data).serve() as new:
         do(new, "self.users[1].nick = 'a'")
 
-        with connect(site(), data) as old:
+        with connect(site(), data).serve() as old:
             do(old, "assert self.users[1].nick == 'a'")
             assert show(old, "hasattr(self.users[1], 'nick')") == "False"
             new.close()
@@ -167,19 +104,23 @@ def test_older_code_runs_the_node_only_when_no_newer_process_is_left(data):
 
 
 @pytest.mark.slow
-def test_the_command_of_any_worker_with_the_new_code_deploys(data):
+def test_a_new_index_holds_for_any_worker_with_the_new_code(data):
     new = site(UNIQUE)
 
-    with connect(site(), data), connect(new, data), connect(new, data) as worker:
+    with (
+        connect(site(), data).serve(),
+        connect(new, data).serve(),
+        connect(new, data).serve() as worker,
+    ):
         assert not accepts_duplicate(worker)
 
 
-def test_a_deploy_that_fails_after_the_start_leaves_the_old_code_serving(data):
-    with connect(site(), data) as old, connect(site(UNIQUE), data) as new:
+def test_a_deploy_that_fails_leaves_the_old_code_serving(data):
+    with connect(site(), data).serve() as old, connect(site(UNIQUE), data) as new:
         do(old, "self.users[2] = User('ann')")
 
         with pytest.raises(SchemaError, match="an index cannot be built"):
-            do(new, "pass")
+            new.serve()
 
         do(old, "self.users[3] = User('ann')")
         assert show(old, "len(self.users)") == "3"
@@ -188,15 +129,15 @@ def test_a_deploy_that_fails_after_the_start_leaves_the_old_code_serving(data):
 @pytest.mark.slow
 def test_older_code_keeps_an_index_until_no_process_declares_it(data):
     new = site(("table()", "table(unique=['name'], indexes=['nick'])"), User="nick: str = 'none'")
-    with connect(new, data) as deploy:
+    with connect(new, data).serve() as deploy:
         do(deploy, "self.users[1].nick = 'a'")
 
-    standby = connect(new, data)  # made first, so that it does not count as newer
-    with connect(site(User="nick: str = 'none'"), data) as old:
-        with standby:
+    with connect(new, data).serve() as standby:
+        with connect(site(User="nick: str = 'none'"), data).serve() as old:
             do(old, "self.users[2] = User('eve')")
             assert not accepts_duplicate(old)
-        assert accepts_duplicate(old)
+            standby.close()
+            assert accepts_duplicate(old)
 
 
 # Calls between them
@@ -251,10 +192,13 @@ def till(*edits):
 def test_an_old_caller_and_its_retry_understand_a_new_primary_worker(tmp_path, edits):
     old, new = till(), till(*edits)
     payment = new.Payment(cents=Decimal(5) if WIDER in edits else 5)
-    with connect(old.Till, tmp_path) as caller:
+    with connect(old.Till, tmp_path).serve() as caller:
         caller.once("first").execute(old.Till.pay, old.Payment(5))
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+    with (
+        connect(old.Till, tmp_path).serve() as caller,
+        connect(new.Till, tmp_path).serve() as primary,
+    ):
         assert primary.once("first").execute(new.Till.pay, payment) == payment
         primary.once("second").execute(new.Till.pay, payment)
 
@@ -268,7 +212,10 @@ def test_an_old_caller_and_its_retry_understand_a_new_primary_worker(tmp_path, e
 def test_a_result_that_does_not_fit_says_that_the_command_has_committed(tmp_path):
     old, new = till(), till(("-> Payment", "-> str"), ("return payment", "return 'paid'"))
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+    with (
+        connect(old.Till, tmp_path).serve() as caller,
+        connect(new.Till, tmp_path).serve() as primary,
+    ):
         primary.execute(new.Till.pay, new.Payment(5))
         with pytest.raises(UnreadableResult, match="the command pay has committed") as raised:
             caller.execute(old.Till.pay, old.Payment(5))
@@ -297,7 +244,10 @@ def test_an_old_caller_catches_the_rejections_of_a_new_primary_worker(tmp_path, 
     monkeypatch.setattr("dengine_sm.application.failures.REJECTIONS", rejections)
     monkeypatch.setattr(Rejected, "kinds", {})
 
-    with connect(old.Till, tmp_path) as caller, connect(new.Till, tmp_path) as primary:
+    with (
+        connect(old.Till, tmp_path).serve() as caller,
+        connect(new.Till, tmp_path).serve() as primary,
+    ):
         primary.execute(new.Till.pay, new.Payment(1))
         with pytest.raises(old.Declined) as raised:
             caller.execute(old.Till.pay, old.Payment(-1))
@@ -314,7 +264,7 @@ def test_a_query_that_the_validators_of_the_primary_worker_refuse_causes_no_take
 
     strict, lenient = with_limit(10), with_limit(100)
 
-    with connect(strict.Site, data) as service:
+    with connect(strict.Site, data).serve() as service:
         do(service, "pass")
         with connect(lenient.Site, data, local_queries=False) as script:
             with pytest.raises(TypeError, match="validators"):

@@ -55,9 +55,15 @@ def worker(place):
         yield worker
 
 
+def deploy(connection, code="pass"):
+    """Let a connection serve, and then run a command."""
+    connection.serve()
+    do(connection, code)
+
+
 @pytest.fixture
 def service(worker):
-    do(service := worker(site()), FILL)
+    deploy(service := worker(site()), FILL)
     return service
 
 
@@ -88,7 +94,7 @@ def test_the_service_commits_while_one_of_two_new_workers_builds(
 ):
     new, node = site(UNIQUE), worker_state(service).node
     workers = worker(new), worker(new)
-    calls = [later(do, one, "self.users[99] = User('ann')") for one in workers]
+    calls = [later(deploy, one, "self.users[99] = User('ann')") for one in workers]
 
     [shown] = until(lambda: progress_of(service))
     do(service, "self.users[3].name = 'ann'; del self.users[4]")
@@ -117,7 +123,7 @@ def test_writes_just_before_the_takeover_are_checked(worker, service, gate, monk
         do(service, "self.users[3].name = 'ann'")
 
     monkeypatch.setattr(Preparation, "_check", write_afterwards)
-    do(new, "pass")
+    deploy(new)
 
     assert show(new, ANN) == "[3]"
     assert len(gate.checked) == 51
@@ -130,7 +136,10 @@ def test_a_duplicate_from_during_the_build_leaves_the_service_alone(
     gate,
     later,
 ):
-    node, call = worker_state(service).node, later(do, worker(site(UNIQUE)), "self.users.clear()")
+    node, call = (
+        worker_state(service).node,
+        later(deploy, worker(site(UNIQUE)), "self.users.clear()"),
+    )
     assert gate.is_reached.wait(30)
     do(service, "self.users[3].name = 'user 7'")
     gate.is_open.set()
@@ -144,31 +153,32 @@ def test_a_duplicate_from_during_the_build_leaves_the_service_alone(
 @pytest.mark.parametrize("has_queried", [False, True])
 @usually_on("directory sqlite", "url file")
 def test_the_build_goes_on_when_the_service_stops(worker, service, gate, later, has_queried):
-    new = worker(site(UNIQUE), host=None if has_queried else True)
+    new = worker(site(UNIQUE))
     if has_queried:
         show(new, "0")
-    opening = later(do, new, "pass") if has_queried else later(new.open)
+    opening = later(new.serve)
     assert gate.is_reached.wait(30)
     do(service, "self.users[3].name = 'ann'")
     service.close()
     gate.is_open.set()
 
     opening.result()
-    do(new, "pass")
+    deploy(new)
     assert show(new, ANN) == "[3]"
     assert len(gate.checked) == 51
 
 
 @pytest.mark.parametrize("place", ["directory file"], indirect=True)
-def test_a_worker_that_gives_up_leaves_the_turn_to_another(worker, service, gate):
-    first = worker(new := site(UNIQUE), timeout_s=0.3)
-    with pytest.raises(ClientError) as late:
-        do(first, "self.users.clear()")
+def test_a_worker_that_gives_up_leaves_the_turn_to_another(worker, service, gate, later):
+    first = worker(new := site(UNIQUE))
+    serving = later(first.serve)
+    assert gate.is_reached.wait(30)
+    assert "checks its deploy" in worker_state(first).obstacle
     first.close()
     gate.is_open.set()
 
-    assert "checks its deploy" in str(late.value)
-    do(second := worker(new), "self.users[3].name = 'ann'")
+    assert isinstance(serving.exception(), ClientError)
+    deploy(second := worker(new), "self.users[3].name = 'ann'")
     assert show(second, ANN) == "[3]"
 
 
@@ -177,7 +187,7 @@ def test_the_check_in_open_is_not_repeated(worker, service, gate):
     gate.is_open.set()
     (new := worker(site(UNIQUE))).open()
     do(service, "self.users[3].name = 'ann'")
-    do(new, "pass")
+    deploy(new)
 
     assert show(new, ANN) == "[3]"
     assert len(gate.checked) == 51
@@ -186,7 +196,7 @@ def test_the_check_in_open_is_not_repeated(worker, service, gate):
 @usually_on("directory sqlite")
 def test_a_version_is_converted_beside_the_service(worker, service, gate, later):
     new = worker(site(UNIQUE, more=version_2("User(old.name.lower())")))
-    call = later(do, new, "pass")
+    call = later(deploy, new, "pass")
     assert gate.is_reached.wait(30)
     do(service, "self.users[3].name = 'ANN'")
     gate.is_open.set()
@@ -205,10 +215,10 @@ def test_the_copy_of_a_directory_that_was_replaced_is_not_used(
     later,
     tmp_path,
 ):
-    with connect(old := site(), tmp_path / "other") as other:
+    with connect(old := site(), tmp_path / "other").serve() as other:
         for _ in range(5):
             other.execute(old.do, "self.users[70] = User('ann')")
-    call = later(do, new := worker(site(UNIQUE)), "pass")
+    call = later(deploy, new := worker(site(UNIQUE)), "pass")
     assert gate.is_reached.wait(30)
     service.close()
     shutil.move(place[0], tmp_path / "away")
@@ -224,7 +234,7 @@ def test_the_status_shows_the_progress_of_a_start_without_a_service(
     place, worker, service, gate, later
 ):
     service.close()
-    opening = later(worker(site(UNIQUE), host=True).open)
+    opening = later(worker(site(UNIQUE)).serve)
 
     until(lambda: "has checked 10 of 50 rows" in cli("status", "--target", place[0]).output)
     gate.is_open.set()
@@ -238,14 +248,14 @@ def test_the_check_in_open_is_used_when_the_service_stops_first(worker, service,
     monkeypatch.delattr(dry_run._Scan, "check_all")
     do(service, "self.users[3].name = 'ann'")
     service.close()
-    do(new, "pass")
+    deploy(new)
 
     assert show(new, ANN) == "[3]"
 
 
 @pytest.mark.parametrize("place", ["directory file"], indirect=True)
 def test_the_check_in_open_is_not_used_for_another_log(place, worker, service, tmp_path):
-    with connect(old := site(), tmp_path / "other") as other:
+    with connect(old := site(), tmp_path / "other").serve() as other:
         other.execute(old.do, FILL.replace("[n]", "[n + 100]"))
         for _ in range(5):
             other.execute(old.do, "pass")
@@ -257,7 +267,7 @@ def test_the_check_in_open_is_not_used_for_another_log(place, worker, service, t
     shutil.move(tmp_path / "other", place[0].rstrip("/"))
     until(lambda: own.own.primary is None and "cannot" in own.obstacle)
     own.own = attrs.evolve(own.own, may_run_node=True)
-    do(new, "pass")
+    deploy(new)
 
     assert show(new, "[*self.users.index('name').find('user 3').keys()]") == "[103]"
 
@@ -268,18 +278,18 @@ def test_a_suspended_check_holds_up_no_other_worker(worker, service):
         fcntl.flock(file, fcntl.LOCK_EX)
         os.utime(file.name, (0, 0))
 
-        do(new := worker(site(UNIQUE)), "self.users[3].name = 'ann'")
+        deploy(new := worker(site(UNIQUE)), "self.users[3].name = 'ann'")
 
     assert show(new, ANN) == "[3]"
 
 
 @pytest.mark.parametrize("place", ["directory file"], indirect=True)
 def test_an_open_script_keeps_its_index_for_the_next_workers(worker, service, monkeypatch):
-    do(script := worker(site(UNIQUE)), "pass")
+    deploy(script := worker(site(UNIQUE)), "pass")
     monkeypatch.delattr(dry_run._Scan, "check_all")
     do(service, "self.users[3].name = 'ann'")
     service.close()
-    do(new := worker(site(UNIQUE)), "pass")
+    deploy(new := worker(site(UNIQUE)), "pass")
     script.close()
 
     assert show(new, ANN) == "[3]"

@@ -10,7 +10,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from support.deploys import REFUSALS, UNKNOWN, History, Worker, seeds
+from support.deploys import REFUSALS, UNKNOWN, History, Worker, outcome_of, seeds
 from support.shops import Code
 
 from dengine_sm import connect_async
@@ -55,10 +55,21 @@ class Process:
         self._pipe.close()
 
 
+class LateService(Worker):
+    """A client that calls `serve()` before its first write."""
+
+    async def write(self, *arguments):
+        async def work():
+            await self.service.serve()
+            await self.service.execute(self.module.Shop.write, *arguments)
+
+        return await outcome_of(work())
+
+
 async def serve(code, folder, data_dir, pipe):
     sys.path.insert(0, str(folder))
     module = __import__("deployed")
-    worker = Worker(code, module, connect_async(module.Shop, data_dir, timeout_s=120))
+    worker = LateService(code, module, connect_async(module.Shop, data_dir, timeout_s=120))
     while True:
         name, *arguments = pipe.recv()
         if name == "doom":

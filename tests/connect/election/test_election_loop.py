@@ -13,7 +13,7 @@ SITE = site()
 
 
 def test_a_primary_worker_makes_new_sockets_within_a_second_of_their_deletion(tmp_path):
-    with connect(SITE, tmp_path) as primary:
+    with connect(SITE, tmp_path).serve() as primary:
         node = worker_state(primary).node
         assert step(primary, 1) == step(primary, 1) == 1
         delete_at_once(tmp_path / ".connect")
@@ -23,13 +23,13 @@ def test_a_primary_worker_makes_new_sockets_within_a_second_of_their_deletion(tm
         step(primary, 0.001)
 
         until(lambda: worker_state(primary).node not in (None, node))
-        with connect(SITE, tmp_path) as other:
+        with connect(SITE, tmp_path).serve() as other:
             other.execute(SITE.do, "pass")
             assert worker_state(other).node is None
 
 
 def test_a_standby_takes_over_without_a_pause(tmp_path):
-    with connect(SITE, tmp_path) as primary, connect(SITE, tmp_path) as standby:
+    with connect(SITE, tmp_path).serve() as primary, connect(SITE, tmp_path).serve() as standby:
         until(lambda: worker_state(standby).own.primary)  # until then, it polls the lock
         assert step(standby, 3600) == math.inf
 
@@ -44,10 +44,8 @@ def test_a_standby_takes_over_without_a_pause(tmp_path):
 
 def test_older_code_gives_newer_code_a_head_start_that_ends(tmp_path):
     older, newer = site(), site(("exec(code", "pass; exec(code"))
-    standby = connect(older, tmp_path)  # made first, so that it does not count as newer
-    with connect(newer, tmp_path) as primary:
-        primary.execute(newer.do, "pass")
-        with standby:
+    with connect(older, tmp_path).serve() as standby:
+        with connect(newer, tmp_path).serve() as primary:
             until(lambda: worker_state(standby).own.primary)
             step(standby)
 
@@ -62,7 +60,7 @@ def test_older_code_gives_newer_code_a_head_start_that_ends(tmp_path):
 
 def test_a_start_that_has_failed_is_repeated_after_a_second(tmp_path):
     data, away = tmp_path / "data", tmp_path / "away"
-    with connect(SITE, data) as primary:
+    with connect(SITE, data).serve() as primary:
         primary.execute(SITE.do, "self.owner = User('ann')")
         data.rename(away)
         step(primary, 1)

@@ -1,4 +1,4 @@
-"""Who becomes the primary worker and who deploys, as a table."""
+"""Who becomes the primary worker, as a table."""
 
 from __future__ import annotations
 
@@ -21,16 +21,12 @@ from dengine_sm._connect.election.rules import (
 @attrs.frozen
 class Others:
     other_schema: bool
-    commanded: bool
 
     def have_other_schema(self):
         return self.other_schema
 
-    def have_commanded(self):
-        return self.commanded
 
-
-ALONE, MIXED, COMMANDED = Others(False, False), Others(True, False), Others(True, True)
+ALONE, MIXED = Others(False), Others(True)
 UNREAD = None
 """The decision must not read the other processes' files, because that would slow each call."""
 ERROR = RuntimeError("cannot start")
@@ -41,6 +37,7 @@ def code(text, loaded_ns, version=1):
 
 
 def reading(one):
+    """Return the code as a process of 0.14.0 has it that neither serves nor has sent a command."""
     return attrs.evolve(one, has_commanded=False)
 
 
@@ -56,9 +53,7 @@ OLD, NEW, V2 = code("old", 1), code("new", 2), code("v2", 0, version=2)
 RESTARTED = code("old", 3)
 DEPLOYED = attrs.evolve(reading(NEW), is_deployed=True)
 SERVED = attrs.evolve(OLD, is_served=True)
-EQUAL = RetentionCompared(is_settled=True, is_longer=True)
-LONGER = RetentionCompared(is_settled=False, is_longer=True)
-SHORTER = RetentionCompared(is_settled=False, is_longer=False)
+EQUAL, OTHER = RetentionCompared(is_settled=True), RetentionCompared(is_settled=False)
 SET = {"has_set_retention": True}
 C, H, A = Candidate, Happened, Action
 
@@ -90,9 +85,10 @@ TABLE = {
         (C(V2), UNREAD, PrimaryMet(NEW), A.CHALLENGE, {}),
     "an old worker that restarts follows a later version":
         (C(RESTARTED), UNREAD, PrimaryMet(V2), A.FOLLOW, {"primary": V2, "is_superseded": True}),
-    "a script that only reads follows":
-        (C(reading(NEW)), UNREAD, PrimaryMet(OLD), A.FOLLOW,
-         {"primary": OLD, "is_superseded": True}),
+    "a client follows, whatever its code":
+        (C(V2, is_client=True), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
+    "a service challenges a reader with a higher version":
+        (C(OLD), UNREAD, PrimaryMet(reading(V2), must_deploy=False), A.CHALLENGE, {}),
     "a service challenges a script that only reads":
         (C(OLD), UNREAD, PrimaryMet(reading(NEW)), A.CHALLENGE, {}),
     "a service follows a reader whose schema has taken effect":
@@ -107,44 +103,15 @@ TABLE = {
         (C(OLD, failure=ERROR), UNREAD, PrimaryMet(OLD), A.FOLLOW,
          {"primary": OLD, "failure": None}),
 
-    "the first command of edited code claims the node":
-        (C(reading(NEW), primary=OLD), UNREAD, H.COMMAND_CALLED, A.REJOIN,
-         {"code": NEW, "primary": None}),
-    "the first command of equal code claims nothing":
-        (C(reading(OLD), primary=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {"code": OLD}),
-    "a later command claims nothing":
-        (C(OLD, primary=NEW), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
-    "a query of edited code claims nothing":
-        (C(reading(NEW), primary=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
-    "a query of a later version claims the node":
-        (C(reading(V2), primary=OLD), UNREAD, H.QUERY_FORWARDED, A.REJOIN,
-         {"code": V2, "primary": None}),
-    "a query that the primary worker cannot answer claims the node":
-        (C(reading(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
-         {"code": NEW, "primary": None}),
-    "a process that has lost a claim does not repeat it":
-        (C(OLD, primary=NEW), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
-    "code that awaits its deploy insists for a call":
-        (C(waiting(NEW), primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.REJOIN,
-         {"code": NEW, "primary": None, "insists": True}),
-    "the primary worker has nobody to claim the node from":
-        (C(reading(NEW)), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
-
     "a challenged primary worker steps down":
         (C(OLD), UNREAD, H.CHALLENGED, A.STEP_DOWN, {"is_superseded": True}),
-    "a reader leaves the node to the service":
-        (C(reading(NEW)), UNREAD, H.OUTRANKED, A.STEP_DOWN, {"is_outranked": True}),
-    "a reader that has left the node comes last":
-        (C(reading(NEW), is_outranked=True), UNREAD, H.NODE_FREE, A.DEFER_LONGER, {}),
-    "such a process competes again once it has sent a command":
-        (C(NEW, is_outranked=True), UNREAD, H.NODE_FREE, A.COMPETE, {}),
     "a standby notes a newer successor":
         (C(OLD), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
     "a standby does not defer to its own code":
         (C(NEW, is_superseded=True), UNREAD, SuccessorAnnounced(NEW), A.NOTHING,
          {"is_superseded": False}),
-    "a reader defers to a successor with its own code":
-        (C(reading(NEW)), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {"is_superseded": True}),
+    "a client defers to nobody":
+        (C(OLD, is_client=True), UNREAD, SuccessorAnnounced(NEW), A.NOTHING, {}),
     "a lost primary worker gets no more calls":
         (C(OLD, primary=OLD), UNREAD, H.PRIMARY_LOST, A.NOTHING, {"primary": None}),
     "a standby competes for a free node":
@@ -156,7 +123,7 @@ TABLE = {
     "a process that gives way defers beside other code":
         (C(outdated(OLD)), MIXED, H.NODE_FREE, A.DEFER, {}),
     "a process that gives way comes last":
-        (C(waiting(NEW), is_superseded=True), MIXED, H.NODE_FREE, A.DEFER_LONGER, {}),
+        (C(outdated(NEW), is_superseded=True), MIXED, H.NODE_FREE, A.DEFER_LONGER, {}),
     "a process that gives way competes when it is alone":
         (C(outdated(OLD)), ALONE, H.NODE_FREE, A.COMPETE, {}),
     "a start begins":
@@ -168,9 +135,9 @@ TABLE = {
     "serving clears a failure":
         (C(OLD, failure=ERROR, is_superseded=True), UNREAD, H.NODE_SERVING, A.NOTHING,
          {"failure": None, "is_superseded": False}),
-    "serving forgets a higher rank and a warning":
-        (C(OLD, is_outranked=True, warned_of=NEW), UNREAD, H.NODE_SERVING, A.NOTHING,
-         {"is_outranked": False, "warned_of": None}),
+    "serving forgets a warning":
+        (C(OLD, warned_of=NEW), UNREAD, H.NODE_SERVING, A.NOTHING,
+         {"warned_of": None}),
 
     "outdated code leaves the node to other code":
         (C(OLD, is_starting=True), MIXED, H.STARTED_OUTDATED, A.STEP_DOWN,
@@ -179,63 +146,20 @@ TABLE = {
         (C(OLD, is_starting=True), ALONE, H.STARTED_OUTDATED, A.NOTHING, {"code": outdated(OLD)}),
     "outdated code runs the node at its second start":
         (C(outdated(OLD), is_starting=True), MIXED, H.STARTED_OUTDATED, A.NOTHING, {}),
-    "a script that would drop data gives way":
-        (C(NEW, is_starting=True), MIXED, H.STARTED_WITH_DROPS, A.STEP_DOWN,
-         {"code": waiting(NEW), "is_superseded": True}),
-    "a script that insists does not give way at its start":
-        (C(NEW, is_starting=True, insists=True), MIXED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
-    "a service that would drop data runs the node, and waits for a command":
-        (C(NEW, is_starting=True), COMMANDED, H.STARTED_WITH_DROPS, A.NOTHING, {}),
-    "a command of the primary worker's code deploys":
-        (C(NEW), COMMANDED, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
-    "any command deploys when all code is equal":
-        (C(NEW), ALONE, H.DEPLOY_POSSIBLE, A.DEPLOY, {}),
-    "a command of other code deploys nothing":
-        (C(NEW), MIXED, H.DEPLOY_POSSIBLE, A.NOTHING, {}),
-    "a service deploys what a command needs":
-        (C(NEW), COMMANDED, H.DEPLOY_NEEDED, A.DEPLOY, {}),
-    "a script hands over when other code's command needs a deploy":
-        (C(NEW, insists=True), MIXED, H.DEPLOY_NEEDED, A.STEP_DOWN,
-         {"code": waiting(NEW), "is_superseded": True, "insists": False}),
     "deployed code stops giving way":
-        (C(waiting(NEW)), UNREAD, H.UP_TO_DATE, A.NOTHING, {"code": NEW}),
+        (C(outdated(NEW)), UNREAD, H.UP_TO_DATE, A.NOTHING, {"code": NEW}),
 
-    "a timer deploys when no process has other code":
-        (C(reading(NEW)), ALONE, H.TIMER_DUE, A.DEPLOY, {}),
-    "a timer deploys nothing beside other code":
-        (C(reading(NEW)), MIXED, H.TIMER_DUE, A.NOTHING, {}),
-    "a timer deploys code that has sent a command":
-        (C(NEW), COMMANDED, H.TIMER_DUE, A.DEPLOY, {}),
-    "a script that is alone loses nothing":
-        (C(reading(NEW)), ALONE, H.LOSS_POSSIBLE, A.NOTHING, {}),
-    "a service may drop data for a timer":
-        (C(NEW), COMMANDED, H.LOSS_POSSIBLE, A.DEPLOY, {}),
-
-    "a command stores the retention":
-        (C(NEW, primary=NEW), UNREAD, SHORTER, A.STORE_RETENTION, SET),
-    "a client's command stores the retention of the primary worker":
-        (C(reading(NEW)), UNREAD, attrs.evolve(SHORTER, is_deploying=True), A.STORE_RETENTION, SET),
-    "a primary worker that is alone lengthens the retention":
-        (C(reading(NEW)), ALONE, LONGER, A.STORE_RETENTION, SET),
-    "a script that only reads shortens no retention":
-        (C(reading(NEW)), ALONE, SHORTER, A.NOTHING, {}),
-    "a script beside other code stores no retention":
-        (C(reading(NEW)), MIXED, LONGER, A.NOTHING, {}),
+    "a worker stores the retention":
+        (C(NEW, primary=NEW), UNREAD, OTHER, A.STORE_RETENTION, SET),
     "code that does not run the node stores no retention":
-        (C(OLD, primary=NEW), UNREAD, SHORTER, A.NOTHING, {}),
+        (C(OLD, primary=NEW), UNREAD, OTHER, A.NOTHING, {}),
     "a retention that is in effect counts as set":
-        (C(reading(OLD)), UNREAD, EQUAL, A.NOTHING, SET),
+        (C(OLD), UNREAD, EQUAL, A.NOTHING, SET),
     "a takeover brings no retention back":
-        (C(OLD, has_set_retention=True), UNREAD, SHORTER, A.NOTHING, {}),
+        (C(OLD, has_set_retention=True), UNREAD, OTHER, A.NOTHING, {}),
 
-    "a client's command claims nothing":
-        (C(reading(NEW), is_client=True, primary=OLD), UNREAD, H.COMMAND_CALLED, A.NOTHING, {}),
-    "a client's unknown query claims nothing":
-        (C(reading(NEW), is_client=True, primary=OLD), UNREAD, H.OWN_CODE_NEEDED, A.NOTHING, {}),
-    "a client's later version claims nothing":
-        (C(reading(V2), is_client=True, primary=OLD), UNREAD, H.QUERY_FORWARDED, A.NOTHING, {}),
     "a client stores no retention":
-        (C(reading(OLD), is_client=True, primary=OLD), UNREAD, LONGER, A.NOTHING, SET),
+        (C(OLD, is_client=True, primary=OLD), UNREAD, OTHER, A.NOTHING, SET),
 
     "other code answers with a warning":
         (C(OLD, primary=NEW), UNREAD, H.PRIMARY_ANSWERS, A.WARN, {"warned_of": NEW}),

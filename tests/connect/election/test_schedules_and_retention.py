@@ -10,11 +10,10 @@ from support.polling import until
 
 from dengine_sm import NodeBuilder, NodeConfig, connect
 from dengine_sm._base.codec import encode
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
 from dengine_sm.application._model import periodic
 from dengine_sm.config import HistorySection, NodeSection
-from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.errors import ClientError
 from dengine_sm.files import write_file
 from dengine_sm.log._retention import covering
 from dengine_sm.log.shared import SharedLog
@@ -85,14 +84,17 @@ def wait_for_runs(code):
 
 
 def test_a_script_ends_no_schedule_that_the_service_declares(tmp_path):
-    with connect(jobs(YEARLY).Jobs, tmp_path) as service:
+    with connect(jobs(YEARLY).Jobs, tmp_path).serve() as service:
         whose(service)
-        with connect(jobs(name="script").Jobs, tmp_path) as script:
+        with connect(jobs(name="script").Jobs, tmp_path).serve() as script:
             assert (whose(script), schedule_of(script)) == ("script", "0 0 1 1 *")
 
 
 def test_a_schedule_ends_when_the_last_process_that_declares_it_has_gone(tmp_path):
-    with connect(jobs(OFTEN).Jobs, tmp_path) as old, connect(jobs().Jobs, tmp_path) as new:
+    with (
+        connect(jobs(OFTEN).Jobs, tmp_path).serve() as old,
+        connect(jobs().Jobs, tmp_path).serve() as new,
+    ):
         whose(new)
         assert schedule_of(new)
         old.close()
@@ -101,8 +103,8 @@ def test_a_schedule_ends_when_the_last_process_that_declares_it_has_gone(tmp_pat
 
 
 def test_the_schedule_of_the_service_returns_after_a_script_has_edited_it(tmp_path):
-    with connect(jobs(YEARLY).Jobs, tmp_path) as service:
-        with connect(jobs(MONTHLY).Jobs, tmp_path) as script:
+    with connect(jobs(YEARLY).Jobs, tmp_path).serve() as service:
+        with connect(jobs(MONTHLY).Jobs, tmp_path).serve() as script:
             whose(script)
             assert schedule_of(script) == "0 0 1 * *"
 
@@ -111,9 +113,12 @@ def test_the_schedule_of_the_service_returns_after_a_script_has_edited_it(tmp_pa
 
 def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_path):
     code = jobs(MONTHLY).Jobs
-    with connect(jobs(YEARLY, "old").Jobs, tmp_path, history=DAY) as old:
+    with connect(jobs(YEARLY, "old").Jobs, tmp_path, history=DAY).serve() as old:
         whose(old)
-        with connect(code, tmp_path, history=MONTH) as new, connect(code, tmp_path) as idle:
+        with (
+            connect(code, tmp_path, history=MONTH).serve() as new,
+            connect(code, tmp_path).serve() as idle,
+        ):
             whose(new)
             until(lambda: worker_state(idle).own.primary)
             new.close()
@@ -123,30 +128,19 @@ def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_pa
 
 
 def test_a_script_cannot_shorten_the_retention_of_a_live_service(tmp_path):
-    with connect(jobs().Jobs, tmp_path, history=MONTH) as service:
+    with connect(jobs().Jobs, tmp_path, history=MONTH).serve() as service:
         whose(service)
-        with connect(jobs().Jobs, tmp_path, history=DAY) as script:
+        with connect(jobs().Jobs, tmp_path, history=DAY).serve() as script:
             whose(script)
 
             assert worker_state(script).retention() == MONTH
 
 
 def test_a_reconnect_of_an_earlier_release_shortens_no_retention(tmp_path):
-    with connect(jobs().Jobs, tmp_path, history=MONTH):
+    with connect(jobs().Jobs, tmp_path, history=MONTH).serve():
         write_file(tmp_path / ".connect/history", encode([60, 0]))  # as 0.3.0 does
 
     assert resolve(tmp_path).stored_history() == MONTH
-
-
-def test_a_shorter_retention_waits_for_a_command(tmp_path, caplog):
-    with connect(jobs().Jobs, tmp_path, history=MONTH):
-        pass
-    with connect(jobs().Jobs, tmp_path, history=DAY) as service:
-        read(service, "0")
-        assert worker_state(service).retention() == MONTH
-        assert "the shorter retention waits" in caplog.text
-        whose(service)
-        assert worker_state(service).retention() == DAY
 
 
 @pytest.mark.parametrize(
@@ -163,16 +157,6 @@ def test_a_covering_retention_keeps_what_any_keeps(given, expected):
     assert covering(*(HistorySection(*one) for one in given)) == HistorySection(*expected)
 
 
-def test_timers_deploy_after_a_rolling_restart(tmp_path):
-    code = jobs(OFTEN, fields="fax: int = 7\n    count: int = 0", body="self.count += 1")
-
-    with connect(jobs(YEARLY).Jobs, tmp_path) as old, connect(code.Jobs, tmp_path) as new:
-        until(lambda: schedule_of(old) == "0 0 1 1 *")
-        old.close()
-
-        until(lambda: int(read(new, "self.count")) > 2)
-
-
 @pytest.mark.parametrize(
     "edit",
     [
@@ -180,29 +164,26 @@ def test_timers_deploy_after_a_rolling_restart(tmp_path):
         {"more": "class Jobs(Jobs, version=2): ..."},
     ],
 )
-def test_timers_deploy_a_drop_or_a_version_only_for_the_service(tmp_path, caplog, edit):
-    with connect(jobs(OFTEN).Jobs, tmp_path) as first:
-        whose(first)
+def test_only_serve_deploys_a_drop_or_a_version(tmp_path, edit):
     code = jobs(OFTEN, **edit)
-
-    with connect(code.Jobs, tmp_path) as script:
-        until(lambda: "connect with host=True" in caplog.text)
-        assert not state_of(script).is_deployed
-    with connect(jobs(OFTEN).Jobs, tmp_path) as first:
+    with connect(jobs(OFTEN).Jobs, tmp_path).serve() as first:
+        with connect(code.Jobs, tmp_path) as script:
+            read(script, "0")
         assert read(first, "self.fax") == "7"
+    assert not code.runs
 
-    with connect(code.Jobs, tmp_path, host=True) as service:
-        until(lambda: state_of(service).is_deployed)
+    with connect(code.Jobs, tmp_path).serve() as service:
+        assert state_of(service).is_deployed
         wait_for_runs(code)
 
 
 def test_a_client_neither_runs_the_node_nor_holds_up_a_deploy(tmp_path):
-    client = connect(jobs(YEARLY, "client").Jobs, tmp_path, host=False)
-    with connect(jobs(name="old").Jobs, tmp_path) as old, client:
+    client = connect(jobs(YEARLY, "client").Jobs, tmp_path)
+    with connect(jobs(name="old").Jobs, tmp_path).serve() as old, client:
         assert (whose(client), schedule_of(old)) == ("old", "")
         old.close()
 
-        with connect((code := jobs(OFTEN, "new")).Jobs, tmp_path):
+        with connect((code := jobs(OFTEN, "new")).Jobs, tmp_path).serve():
             until(lambda: worker_state(client).own.primary)
             assert whose(client) == "new"
             wait_for_runs(code)
@@ -211,7 +192,7 @@ def test_a_client_neither_runs_the_node_nor_holds_up_a_deploy(tmp_path):
 def test_a_client_says_that_no_service_runs(tmp_path, monkeypatch):
     # After the grace period, the caller would give up without the background thread's reason.
     monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 120)
-    client = connect(jobs().Jobs, tmp_path / "data", host=False, timeout_s=0.3)
+    client = connect(jobs().Jobs, tmp_path / "data", timeout_s=0.3)
 
     with pytest.raises(ClientError, match=r"within 0\.3 s: no service runs on") as raised:
         whose(client)
@@ -221,34 +202,20 @@ def test_a_client_says_that_no_service_runs(tmp_path, monkeypatch):
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.parametrize(
-    ("where", "settings", "message"),
-    [
-        ("./data", {"host": "localhost"}, "expected True, False or None"),
-        ("./data", {"host": True, "readonly": True}, "only for a directory"),
-        ("127.0.0.1:1", {"host": True}, "only for a directory"),
-        ("./data", {"host": False, "history": DAY}, "changes no retention"),
-    ],
-)
-def test_a_setting_that_contradicts_host_is_refused(where, settings, message):
-    with pytest.raises(ConfigError, match=message):
-        connect(jobs().Jobs, where, **settings)
-
-
 def test_each_other_code_that_answers_queries_gets_one_warning(tmp_path, caplog):
-    with connect(jobs().Jobs, tmp_path, local_queries=False) as old:
+    with connect(jobs().Jobs, tmp_path, local_queries=False).serve() as old:
         whose(old)
         watch = old.watch(old._machine.read, "0")
         next(watch)
         assert WARNING not in caplog.text
 
-        with connect(jobs().Jobs, tmp_path) as new:
+        with connect(jobs().Jobs, tmp_path).serve() as new:
             whose(new)
             until(lambda: WARNING in caplog.text)  # for the watch, which has no new result
             assert read(old, "1") == read(old, "1")
             assert caplog.text.count(WARNING) == 1
 
-            with connect(jobs().Jobs, tmp_path) as newest:
+            with connect(jobs().Jobs, tmp_path).serve() as newest:
                 whose(newest)
                 until(lambda: caplog.text.count(WARNING) == 2)
         watch.close()
@@ -273,7 +240,7 @@ async def test_the_schedules_of_a_cluster_wait_until_all_live_nodes_have_them(tm
 
 
 def test_plan_lists_schedules_and_the_retention(tmp_path):
-    with connect(jobs(YEARLY).Jobs, tmp_path / "data", history=DAY) as service:
+    with connect(jobs(YEARLY).Jobs, tmp_path / "data", history=DAY).serve() as service:
         whose(service)
     config, file = tmp_path / "node.toml", tmp_path / "planned_jobs.py"
     config.write_text(f"[node]\ndata_dir = '{tmp_path}/data'\n[history]\nmax_age_s = 60\n")
@@ -292,14 +259,3 @@ def test_plan_lists_schedules_and_the_retention(tmp_path):
         "Next runs:",
         "The deploy would work, and can be rolled back.",
     ]
-
-
-def test_a_new_schedule_without_a_command_is_announced(tmp_path, caplog):
-    warn_once.cache_clear()
-    with connect(jobs().Jobs, tmp_path) as service:
-        whose(service)
-
-    with connect(jobs(YEARLY).Jobs, tmp_path) as script:
-        until(lambda: schedule_of(script))
-
-    assert "deploys its new schedules: sweep" in caplog.text

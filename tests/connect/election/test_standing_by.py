@@ -1,6 +1,8 @@
 """What a worker does while another process is the primary worker, which the test plays."""
 
 import asyncio
+import fcntl
+import json
 import math
 
 import attrs
@@ -9,7 +11,6 @@ from connect.stepped_workers import CODE, Check, code, soon
 from connect.stepped_workers import host as host
 
 from dengine_sm import ConfigError, DataLossError
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.election.fingerprint import GivesWay
 from dengine_sm._connect.election.peers import send
 from dengine_sm.application.failures import SchemaError
@@ -17,7 +18,6 @@ from dengine_sm.config import HistorySection
 
 NEWER = code("b", loaded_ns=200)
 OTHER_SCHEMA = code("b", loaded_ns=200, schema="other")
-SERVED = code(is_served=True)
 
 
 async def test_a_worker_follows_the_same_code_and_wakes_its_calls(host):
@@ -121,19 +121,28 @@ async def test_a_worker_begins_no_empty_state_where_it_has_met_a_primary_worker(
         worker.election.find_node()
 
 
-@pytest.mark.parametrize("is_client", [False, True])
-async def test_a_worker_waits_for_an_announced_successor_and_lets_it_go_first(host, is_client):
-    worker = host.worker(host=False if is_client else None)
+async def test_a_worker_waits_for_an_announced_successor_and_lets_it_go_first(host):
+    worker = host.worker()
     primary = await host.greet(worker)
 
     send(primary.writer, NEWER)
     await soon(lambda: worker.state.own.is_superseded)
     worker.clock.advance(3600)
-    assert worker.state.is_starting is not is_client
+    assert worker.state.is_starting
 
     await primary.stop()
     assert worker.pause_s == 0.5
-    assert worker.waits_for(3) is not is_client
+    assert worker.waits_for(3)
+
+
+async def test_a_client_does_not_wait_longer_for_an_announced_successor(host):
+    client = host.worker(is_served=False)
+    primary = await host.greet(client)
+
+    send(primary.writer, NEWER)
+    await primary.stop()
+
+    assert not client.state.is_starting
 
 
 async def test_a_worker_that_follows_stores_its_retention(host):
@@ -146,7 +155,7 @@ async def test_a_worker_that_follows_stores_its_retention(host):
 
 @pytest.mark.parametrize("forwards_queries", [False, True])
 async def test_open_queries_that_move_to_other_code_get_a_warning(host, caplog, forwards_queries):
-    worker = host.worker()
+    worker = host.worker(is_served=False)
     worker.state.forwards_queries = forwards_queries
 
     await host.greet(worker, NEWER)
@@ -165,7 +174,7 @@ async def test_newer_code_holds_its_calls_and_challenges_the_primary_worker(host
 
     assert worker.obstacle() == "the primary worker runs older code, and has not stepped down"
     assert worker.pause_s == math.inf
-    assert await primary.stop() == [NEWER]
+    assert [sent.modules for sent in await primary.stop()] == [NEWER.modules]
 
 
 async def test_newer_code_that_cannot_start_compares_again_if_the_ranks_may_change(host):
@@ -190,26 +199,6 @@ async def test_a_worker_that_follows_a_reader_does_not_compare_again(host):
     assert worker.pause_s == math.inf
 
 
-@pytest.mark.parametrize(
-    ("settings", "is_declared", "is_warned"),
-    [
-        ({}, True, True),
-        ({}, None, False),
-        ({"host": True}, True, False),
-        ({"is_custom": False}, True, False),
-    ],
-)
-async def test_a_script_that_replaces_the_declared_service_of_a_custom_machine_is_warned(
-    host, caplog, settings, is_declared, is_warned
-):
-    warn_once.cache_clear()
-    host.member(host=is_declared)
-
-    await host.greet(host.worker(NEWER, **settings))
-
-    assert ("replaces the service's code" in caplog.text) is is_warned
-
-
 async def test_another_schema_challenges_only_after_its_check(host):
     worker = host.worker(OTHER_SCHEMA)
     check = worker.part.check = Check()
@@ -221,7 +210,7 @@ async def test_another_schema_challenges_only_after_its_check(host):
 
     worker.part.check = Check()
     primary = await host.greet(worker)
-    assert await primary.stop() == [OTHER_SCHEMA]
+    assert [sent.modules for sent in await primary.stop()] == [OTHER_SCHEMA.modules]
     assert not check.is_ended
 
 
@@ -277,7 +266,7 @@ def roll_back(host, at_ns):
 
 async def test_only_the_first_worker_of_a_rollback_challenges(host):
     first = roll_back(host, at_ns=300)
-    worker = host.worker(SERVED, is_served=True)
+    worker = host.worker()
 
     primary = await host.greet(worker, OTHER_SCHEMA)
 
@@ -286,24 +275,48 @@ async def test_only_the_first_worker_of_a_rollback_challenges(host):
     assert await primary.stop() == []
 
     await first.close()
-    assert worker.state.gave_way_ns() == SERVED.loaded_ns  # its own note remains
+    assert worker.state.gave_way_ns() == CODE.loaded_ns  # its own note remains
 
 
 async def test_a_rollback_deploys_again_after_a_third_release(host):
     roll_back(host, at_ns=300)
-    third = host.member(code("c", loaded_ns=400))
-    third.state.note_command()
+    host.member(code("c", loaded_ns=400))
 
-    primary = await host.greet(host.worker(SERVED, is_served=True), OTHER_SCHEMA)
+    primary = await host.greet(host.worker(), OTHER_SCHEMA)
 
     assert len(await primary.stop()) == 1
 
 
 async def test_a_worker_that_has_followed_once_does_not_challenge_for_its_deploy_again(host):
-    worker = host.worker(SERVED, is_served=True)
-    primary = await host.greet(worker, SERVED)
+    worker = host.worker()
+    primary = await host.greet(worker, CODE)
     await primary.stop()
 
     primary = await host.greet(worker, NEWER)
 
     assert await primary.stop() == []
+
+
+# Processes of 0.14.0 that have not called `serve()`
+
+
+@pytest.mark.parametrize("suffix", [b"", b"!"])
+async def test_such_a_process_keeps_its_schedules_once_it_has_sent_a_command(host, suffix):
+    described = [{"application": "b"}, ["gunicorn:Shop"], False, False]
+    settings = json.dumps([[1, 50], {"sweep": "hourly"}, None, described])
+    content = json.dumps([[1, "other"], [["", settings, False], ["users", "name", True]]])
+    membership = host.worker().state.membership
+
+    with host.directory.socket.with_name("process-1-old").open("wb", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        file.write(content.encode() + suffix)
+
+        assert membership.declarations() == {("users", "name", True)}
+        assert membership.has_other_schema() is bool(suffix)
+        assert membership.kept_schedules({"sweep": "hourly"}) == ({"sweep"} if suffix else set())
+
+
+async def test_serve_takes_the_node_from_such_a_process_with_the_same_code(host):
+    primary = await host.greet(host.worker(), code(is_served=False, has_commanded=False))
+
+    assert len(await primary.stop()) == 1

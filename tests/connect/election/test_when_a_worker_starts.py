@@ -38,7 +38,7 @@ def fill(host):
 
 @pytest.mark.parametrize(
     ("settings", "reason"),
-    [({"host": False}, "a client starts none"), ({"may_run_node": False}, "it was forked")],
+    [({"is_served": False}, "a client starts none"), ({"may_run_node": False}, "it was forked")],
 )
 async def test_a_process_that_must_not_run_the_node_keeps_looking(host, settings, reason):
     worker = host.worker(**settings)
@@ -102,12 +102,11 @@ async def test_a_start_waits_for_a_check_that_is_worth_it(host, is_awaited):
     assert await worker.tries_to_start() is not is_awaited
 
 
-async def test_only_a_worker_that_serves_waits_for_the_holder_of_the_lock(host):
+async def test_a_worker_waits_for_the_holder_of_the_lock(host):
     holder = host.worker().state.holder
     holder.show()
     worker = host.worker(SERVED)
 
-    assert await host.worker().tries_to_start()
     assert not await worker.tries_to_start()
     assert worker.obstacle() == "another worker is starting or stopping the node"
     assert worker.waits_for(3)
@@ -118,7 +117,7 @@ async def test_only_a_worker_that_serves_waits_for_the_holder_of_the_lock(host):
 
 async def test_a_client_does_not_wait_longer_for_the_holder_of_the_lock(host):
     host.worker().state.holder.show()
-    client = host.worker(host=False)
+    client = host.worker(is_served=False)
 
     await client.attempt()
 

@@ -106,7 +106,7 @@ async def test_a_stop_ends_all_connections_and_removes_the_sockets(host):
     node = await worker.start()
     calls, calls_writer = await connection_to(host.directory.command_socket)
     peers, peers_writer = await connection_to(host.directory.peers_socket)
-    assert (await receive(peers)).is_deployed
+    assert await receive(peers) == worker.state.own.code
 
     worker.election.close()
     await worker.ended()
@@ -164,14 +164,10 @@ async def test_the_other_workers_see_who_holds_the_lock_during_a_start(host):
     assert not worker.state.own.is_starting
 
 
-@pytest.mark.parametrize("is_host", [None, True])
-async def test_an_election_runs_the_node_until_its_close_and_counts_a_host_as_commanding(
-    host, is_host
-):
-    worker = host.worker(code(has_commanded=False), host=is_host)
+async def test_an_election_runs_the_node_until_its_close(host):
+    worker = host.worker()
     running = asyncio.create_task(worker.election.run())
     node = await soon(lambda: worker.state.node)
-    assert worker.state.own.code.has_commanded is bool(is_host)
 
     worker.election.close()
     await running

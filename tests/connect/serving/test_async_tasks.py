@@ -78,7 +78,7 @@ def app(monkeypatch):
 
 @pytest.mark.slow
 def test_a_blocking_task_leaves_the_node_free_to_renew_its_lease(app, url):
-    with connect(app.Jobs, url, host=True) as jobs:
+    with connect(app.Jobs, url).serve() as jobs:
         jobs.execute(app.Jobs.start, ["block"])
         until(lambda: app.events)
 
@@ -91,7 +91,7 @@ def test_a_blocking_task_leaves_the_node_free_to_renew_its_lease(app, url):
 
 @pytest.mark.slow
 def test_a_task_that_waits_for_the_loop_has_not_failed_and_runs_once(app, tmp_path):
-    with connect(app.Jobs, tmp_path, host=True) as jobs:
+    with connect(app.Jobs, tmp_path).serve() as jobs:
         jobs.execute(app.Jobs.start, ["block"])
         until(lambda: app.events)
         jobs.execute(app.Jobs.start, ["late"], is_brief=True)
@@ -104,7 +104,7 @@ def test_a_task_that_waits_for_the_loop_has_not_failed_and_runs_once(app, tmp_pa
 
 
 def test_a_task_ends_although_the_next_one_blocks_the_loop(app, tmp_path):
-    with connect(app.Jobs, tmp_path, host=True) as jobs:
+    with connect(app.Jobs, tmp_path).serve() as jobs:
         jobs.execute(app.Jobs.start, ["block"])
         until(lambda: app.events)
         first, app.released = app.released, threading.Event()
@@ -129,7 +129,7 @@ def test_a_task_ends_although_the_next_one_blocks_the_loop(app, tmp_path):
     ],
 )
 def test_a_task_that_times_out_or_exits_fails_alone(app, tmp_path, name, error, events):
-    with connect(app.Jobs, tmp_path, host=True) as jobs:
+    with connect(app.Jobs, tmp_path).serve() as jobs:
         jobs.execute(app.Jobs.start, [name], is_brief=name != "exit")
         until(lambda: jobs.query(app.Jobs.tasks) == [(1, error)])
         app.released.set()
@@ -150,7 +150,7 @@ def test_a_task_calls_both_kinds_of_connection_in_a_sandbox(app, tmp_path):
 
 
 def test_a_stop_cancels_the_tasks_and_ends_their_loop(app, tmp_path):
-    with connect(app.Jobs, tmp_path, host=True) as jobs:
+    with connect(app.Jobs, tmp_path).serve() as jobs:
         jobs.execute(app.Jobs.start, ["wait"])
         until(lambda: app.events)
 
@@ -159,7 +159,7 @@ def test_a_stop_cancels_the_tasks_and_ends_their_loop(app, tmp_path):
 
 def test_a_stop_leaves_a_blocking_task_behind_and_begins_no_other(app, tmp_path, monkeypatch):
     monkeypatch.setattr(loop_thread, "_CLEANUP_S", 0.01)
-    with connect(app.Jobs, tmp_path, host=True) as jobs:
+    with connect(app.Jobs, tmp_path).serve() as jobs:
         jobs.execute(app.Jobs.start, ["block"])
         until(lambda: app.events)
         jobs.execute(app.Jobs.start, ["late"])
@@ -175,12 +175,12 @@ def test_a_stop_leaves_a_blocking_task_behind_and_begins_no_other(app, tmp_path,
 @pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_a_forked_child_has_its_own_loop_and_leaves_the_parents_task_alone(app, tmp_path):
     def work():
-        with connect(app.Jobs, tmp_path / "child", host=True) as own:
+        with connect(app.Jobs, tmp_path / "child").serve() as own:
             own.execute(app.Jobs.start, ["child"])
             until(lambda: app.events == ["block", "child"])
         jobs.execute(app.Jobs.note, "child")
 
-    with connect(app.Jobs, tmp_path / "parent", host=True) as jobs:
+    with connect(app.Jobs, tmp_path / "parent").serve() as jobs:
         jobs.execute(app.Jobs.start, ["block"])
         until(lambda: app.events)
         (child := multiprocessing.get_context("fork").Process(target=work)).start()

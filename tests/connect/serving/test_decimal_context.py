@@ -122,13 +122,12 @@ async def test_a_worker_that_takes_over_uses_its_own_context(app, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.every_python
-def test_without_serve_the_context_is_that_of_the_code_that_connected(app, tmp_path):
+def test_in_a_sandbox_the_context_is_that_of_the_code_that_connected(app, tmp_path):
     with decimal.localcontext() as context:
         billing = connect(app.Billing, tmp_path)
         context.prec = 3
-    with ThreadPoolExecutor(1) as request:
+    with sandbox(billing) as clock, ThreadPoolExecutor(1) as request:
         amounts = request.submit(amounts_of_timers, app, billing).result()
-    with sandbox(billing) as clock:
         clock.advance(timedelta(days=1))
 
         assert billing.query(app.Billing.amount, "daily") == "0.667"

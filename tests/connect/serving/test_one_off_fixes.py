@@ -10,7 +10,6 @@ from contextlib import closing
 import pytest
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
-from support.variants import usually
 
 from dengine_sm import (
     Machine,
@@ -38,36 +37,28 @@ def charge(invoice: int) -> None:
         OUTCOMES.put(exc)
 
 
-def classes(**keywords):
-    class Billing(Machine, **keywords):
-        paid: list[int]
+class Billing(Machine):
+    paid: list[int]
 
-        @command
-        def bill(self, invoice: int) -> None:
-            after_commit(charge, invoice)
+    @command
+    def bill(self, invoice: int) -> None:
+        after_commit(charge, invoice)
 
-        @command
-        def record(self, invoice: int) -> None:
-            self.paid.append(invoice)
+    @command
+    def record(self, invoice: int) -> None:
+        self.paid.append(invoice)
 
-        @query
-        def invoices(self) -> list[int]:
-            return [*self.paid]
-
-    class Fix(Billing):
-        @command
-        def bill_again(self) -> None:
-            self.bill(7)
-
-    return Billing, Fix
+    @query
+    def invoices(self) -> list[int]:
+        return [*self.paid]
 
 
-KINDS = {
-    "strict": classes(strict=True, needs_serve=True),
-    "not strict": classes(needs_serve=True),
-    "inferred service": classes(strict=True),
-}
-Billing, Fix = KINDS["strict"]
+class Fix(Billing):
+    @command
+    def bill_again(self) -> None:
+        self.bill(7)
+
+
 anywhere = pytest.mark.parametrize("where", ["directory", "postgres"], indirect=True)
 
 
@@ -79,25 +70,23 @@ def where(request, tmp_path, monkeypatch):
     return f"{request.getfixturevalue('postgres_dsn')}?schema=log_{uuid.uuid4().hex}"
 
 
-def record(billing, cls=Billing):
-    billing.execute(cls.record, 7)
-    billing.once("key").execute(cls.record, 8)
-    billing.execute_many(cls.record, [(9,)])
-    return billing.query(cls.invoices)
+def record(billing):
+    billing.execute(Billing.record, 7)
+    billing.once("key").execute(Billing.record, 8)
+    billing.execute_many(Billing.record, [(9,)])
+    return billing.query(Billing.invoices)
 
 
-def in_a_task(service, step, cls=Billing):
+def in_a_task(service, step):
     STEPS[7] = step
-    service.execute(cls.bill, 7)
+    service.execute(Billing.bill, 7)
     return OUTCOMES.get(timeout=60)
 
 
 @anywhere
-@pytest.mark.parametrize("kind", usually(KINDS, "strict", "not strict"))
-def test_the_task_of_a_fix_records_its_result(where, kind, caplog):
-    cls, fixed = KINDS[kind]
-    with closing(connect(cls, where)) as billing, connect(fixed, where).serve() as fix:
-        assert in_a_task(fix, lambda: record(billing, cls), cls) == [7, 8, 9]
+def test_the_task_of_a_fix_records_its_result(where, caplog):
+    with closing(connect(Billing, where)) as billing, connect(Fix, where).serve() as fix:
+        assert in_a_task(fix, lambda: record(billing)) == [7, 8, 9]
 
     assert "deployed code" not in caplog.text
 
@@ -114,7 +103,7 @@ def test_a_task_records_through_an_async_connection(where):
 
 def test_a_task_records_from_a_thread_of_its_own(where):
     with (
-        closing(connect(Billing, where, host=False, local_queries=False)) as billing,
+        closing(connect(Billing, where, local_queries=False)) as billing,
         connect(Fix, where).serve() as fix,
         ThreadPoolExecutor() as pool,
     ):

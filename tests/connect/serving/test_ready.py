@@ -36,7 +36,7 @@ def test_the_command_line_calls_only_a_service_ready(machine, is_url, url, tmp_p
 
 @pytest.mark.slow
 def test_an_old_client_is_ready_at_once_after_the_service_was_upgraded(tmp_path):
-    with closing(connect(Sum, tmp_path, host=False)) as client:
+    with closing(connect(Sum, tmp_path)) as client:
         with connect(Sum, tmp_path).serve():
             client.execute(b"add 1")
         with connect(Hundreds, tmp_path).serve():

@@ -29,7 +29,7 @@ def test_a_machine_that_is_starting_cannot_serve_on_its_own_directory(tmp_path):
             super().load(path)
 
     other = connect_async(Shop, tmp_path)
-    with connect(Calling, tmp_path):  # the loader's trial calls `load`
+    with connect(Calling, tmp_path).serve():  # the loader's trial calls `load`
         assert "serve: Calling cannot call its own node" in refusals[0]
 
     assert not other._opener.is_serving

@@ -1,4 +1,4 @@
-"""`serve()` and `needs_serve`, with several connections in one process."""
+"""`serve()`, with several connections in one process."""
 
 import asyncio
 import os
@@ -11,7 +11,7 @@ from connect.election_clock import election, worker_state
 from connect.served_machines import STEPS, Declared, DeclaredHundreds, Plain, Shop, User
 from connect.served_machines import opened as opened
 from support.polling import until, until_async
-from support.sums import Hundreds, Sum
+from support.sums import Sum
 from support.urls import url  # noqa: F401 - a fixture
 
 from dengine_sm import (
@@ -37,7 +37,7 @@ from dengine_sm.application import SchemaError
 from dengine_sm.config import HistorySection, LogSection, NodeSection, ServerSection
 
 
-class Unique(Machine, strict=True, needs_serve=True, data_name="Shop"):
+class Unique(Machine, data_name="Shop"):
     count: int = 0
     users: Table[int, User] = table(unique=["email"])
 
@@ -57,6 +57,22 @@ class Second(Shop, version=2):
     def halve(self) -> float:
         self.count /= 2
         return self.count
+
+
+class PlainSum:
+    snapshot_format = "sum/1"
+
+    def apply(self, command):
+        return b""
+
+    def query(self, query):
+        return b""
+
+    def save(self, path):
+        path.write_text("")
+
+    def load(self, path):
+        path.read_text()
 
 
 class Ticking(Shop):
@@ -208,7 +224,7 @@ def test_serve_deploys_although_older_code_has_started_since_the_connect(opened,
 
 @pytest.mark.slow
 def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(opened, where):
-    class Newer(Machine, strict=True, needs_serve=True, data_name="Shop"):
+    class Newer(Machine, data_name="Shop"):
         count: int = 0
         users: Table[int, User]
         note: str = ""
@@ -220,19 +236,6 @@ def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(
         newer.execute(Newer.sign_up)
         with pytest.raises(UniqueViolation):
             newer.execute(Newer.sign_up)
-
-
-@pytest.mark.slow
-def test_host_true_deploys_no_other_index_without_a_command(opened, where):
-    class Indexed(Machine, data_name="Shop"):
-        count: int = 0
-        users: Table[int, User] = table(indexes=["email"])
-
-    with opened(Shop, where).serve():
-        pass
-
-    with opened(Indexed, where, host=True) as notebook:
-        assert notebook.status()["machine"]["pending"]
 
 
 @pytest.mark.slow
@@ -250,7 +253,7 @@ def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
 
 
 @pytest.mark.slow
-def test_a_strict_client_without_the_overrides_of_the_service_is_rejected(opened, url):  # noqa: F811
+def test_a_client_without_the_overrides_of_the_service_is_rejected(opened, url):  # noqa: F811
     class Production(Shop):
         @command
         def add(self) -> int:
@@ -287,18 +290,6 @@ def test_a_serve_that_ends_during_its_check_deploys_nothing(opened, tmp_path):
     assert isinstance(serving.exception(), ClientError)
     with old.serve():
         assert old.execute(Shop.add) == 2
-
-
-@pytest.mark.slow
-def test_host_true_builds_its_unique_index_before_it_opens_on_a_url(opened, url):  # noqa: F811
-    class Undeclared(Unique, needs_serve=False):
-        pass
-
-    with opened(Plain, url, host=True) as old:
-        old.execute(Plain.sign_up)
-
-        with opened(Undeclared, url, host=True), pytest.raises(UniqueViolation):
-            old.execute(Plain.sign_up)
 
 
 @pytest.mark.slow
@@ -405,63 +396,10 @@ def test_a_sandbox_serves_and_serve_does_not_outlast_it(opened, tmp_path):
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.slow
-def test_a_class_without_needs_serve_can_serve_too(opened, where):
-    shop = opened(Plain, where)
-    assert shop.execute(Plain.add) == 1
-
-    with shop.serve():
-        assert worker_state(shop).node is not None
-        assert shop.execute(Plain.add) == 2
-
-    assert shop.execute(Plain.add) == 3
-
-
-def test_serve_deploys_although_a_script_with_the_same_code_runs_the_node(opened, tmp_path):
-    class Undeclared(Second, needs_serve=False):
-        pass
-
-    with opened(Shop, tmp_path).serve():
-        pass
-    script = opened(Undeclared, tmp_path)
-    assert script.status()["machine"]["version"] == 1
-
-    with opened(Undeclared, tmp_path).serve() as service:
-        assert service.status()["machine"]["version"] == 2
-
-
-@pytest.mark.parametrize(
-    ("served", "edited", "call"), [(Plain, "Machine", Plain.add), (Sum, Hundreds, b"add 1")]
-)
-@pytest.mark.parametrize("serves", [False, True])
-def test_a_script_that_replaces_a_declared_service_is_warned(
-    opened, tmp_path, caplog, served, edited, call, serves
-):
-    class Edited(Plain):
-        @command
-        def fix(self) -> None:
-            pass
-
-    with opened(served, tmp_path).serve():
-        script = opened(Edited if edited == "Machine" else edited, tmp_path)
-        if serves:
-            script.serve()
-        script.execute(call)
-
-    assert caplog.text.count("If it is a new release, call serve()") == (not serves)
-
-
-@pytest.mark.parametrize("machine", [Shop, Declared])
-def test_host_true_is_refused(tmp_path, machine):
-    with pytest.raises(ConfigError, match=r"remove host=True, and call serve\(\)"):
-        connect(machine, tmp_path, host=True)
-
-
 @pytest.mark.parametrize(
     ("where", "options", "cause"),
     [
         ("./data", {"readonly": True}, "with readonly=True"),
-        ("./data", {"host": False}, "with host=False"),
         ("127.0.0.1:9", {}, "to servers"),
     ],
 )
@@ -470,15 +408,20 @@ def test_a_connection_without_a_node_refuses_to_serve(where, options, cause):
         connect(Shop, where, **options).serve()
 
 
-def test_needs_serve_is_a_keyword_of_a_machine(opened, tmp_path, caplog):
-    class Mistaken(Machine):
-        needs_serve = True
+@pytest.mark.parametrize("value", [False, "yes"])
+def test_a_machine_accepts_only_true_as_needs_serve(value):
+    type("Accepted", (Machine,), {}, needs_serve=True)
 
-    opened(Mistaken, tmp_path)
+    with pytest.raises(TypeError, match=r"remove the keyword, and call serve\(\)"):
+        type("Wrong", (Machine,), {}, needs_serve=value)
 
-    assert "write `class Mistaken(Machine, needs_serve=True)`" in caplog.text
-    with pytest.raises(TypeError, match="expected True or False as needs_serve"):
-        type("Wrong", (Machine,), {}, needs_serve="yes")
+
+@pytest.mark.parametrize("base", [Sum, PlainSum])
+def test_a_custom_machine_accepts_only_true_as_needs_serve(tmp_path, base):
+    connect(type("Accepted", (base,), {"needs_serve": True}), tmp_path)
+
+    with pytest.raises(ConfigError, match=r"remove the attribute, and call serve\(\)"):
+        connect(type("Wrong", (base,), {"needs_serve": False}), tmp_path)
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ import threading
 from dengine_sm import SimpleStateMachine
 
 class App(SimpleStateMachine):
-    snapshot_format, needs_serve = "sum/1", True
+    snapshot_format = "sum/1"
 
     def apply(self, command): pass
 

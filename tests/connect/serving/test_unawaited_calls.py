@@ -38,7 +38,7 @@ class Till(SimpleStateMachine):
     def save(self, path): path.write_text("")
     def load(self, path): pass
 
-class Billing(Machine, strict=STRICT):
+class Billing(Machine):
     payments: list[str]
 
     @command
@@ -60,10 +60,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 
 
 @pytest.fixture
-def attempt(request, tmp_path, monkeypatch, caplog):
+def attempt(tmp_path, monkeypatch, caplog):
     """Return a function that runs a task, and returns the payments, the tasks and the errors."""
     monkeypatch.setattr(unawaited, "_BEGIN_S", 0.02)
-    app = program(BILLING.replace("STRICT", str(getattr(request, "param", True))))
+    app = program(BILLING)
     app.billing = connect_async(app.Billing, tmp_path / "billing")
     app.till = connect_async(app.Till, tmp_path / "till")
     app.node = NodeBuilder(NodeConfig()).state_machine(app.Billing).build()
@@ -87,7 +87,7 @@ def attempt(request, tmp_path, monkeypatch, caplog):
 
 @pytest.mark.slow
 @pytest.mark.every_python
-def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
+def test_a_dropped_command_fails_a_task_for_good(attempt, monkeypatch):
     monkeypatch.setattr(failure_log, "_BURST", 100)
     drops = [
         ("def", RECORD),
@@ -121,13 +121,11 @@ def test_a_dropped_command_fails_a_strict_task_for_good(attempt, monkeypatch):
 @pytest.mark.slow
 @pytest.mark.every_python
 @pytest.mark.parametrize(
-    ("attempt", "call", "name"),
+    ("call", "name"),
     [
-        (False, RECORD, "execute(Billing.record)"),
-        (True, "billing.query(Billing.outcome)", "query(Billing.outcome)"),
-        (True, "till.status()", "status()"),
+        ("billing.query(Billing.outcome)", "query(Billing.outcome)"),
+        ("till.status()", "status()"),
     ],
-    indirect=["attempt"],
 )
 def test_any_other_dropped_call_is_only_logged(attempt, call, name):
     payments, tasks, [error] = attempt("def", call)
@@ -201,7 +199,7 @@ def test_a_call_that_is_dropped_after_its_task_has_ended_is_logged(attempt):
 
 
 async def test_the_methods_are_coroutine_functions(tmp_path):
-    app = program(BILLING.replace("STRICT", "True"))
+    app = program(BILLING)
     billing, till = connect_async(app.Billing, tmp_path), connect_async(app.Till, tmp_path)
     methods = billing.execute, billing.once("key").execute, till.query, AsyncConnection.query
     double = mock.create_autospec(AsyncConnection, instance=True)

@@ -107,13 +107,21 @@ def test_jobs_run_only_where_serve_was_called(programs, options):  # noqa: F811
     assert {price for one in jobs(programs) for price in one[2:]} == {"49"}
 
 
+@pytest.mark.parametrize("old_role", ["", "host=True", "serve()"])
 @pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
-def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory):  # noqa: F811
+def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory, old_role):  # noqa: F811
+    def start_old(name):
+        options = "host=True" if old_role == "host=True" else ""
+        old = programs.start(name, source, options, python=python)
+        assert old(SERVE if old_role == "serve()" else "db.open()") is None
+        return old
+
     python = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
-    earlier = DEPLOYED.replace(", needs_serve=True", "")
-    old = programs.start("old", earlier, "host=True", python=python)
-    new, client = programs.start("new", DEPLOYED), programs.start("client", DEPLOYED)
-    assert old(QUOTE) == 49
+    keywords = "(Machine, strict=True, needs_serve=True)" if old_role == "serve()" else "(Machine)"
+    source = DEPLOYED.replace("(Machine)", keywords)
+    old = start_old("old")
+    new, client = programs.start("new", source), programs.start("client", source)
+    assert client(QUOTE) == 49
 
     assert new(SERVE) is None
     assert (old(QUOTE), new(QUOTE)) == (49, 49)
@@ -121,9 +129,9 @@ def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_fac
     wait_for_job_of(programs, "new")
     assert client(QUOTE) == 49
 
-    back = programs.start("back", earlier, "host=True", python=python)
-    assert (back(QUOTE), new(QUOTE)) == (49, 49)
+    back = start_old("back")  # it sends no command
+    assert new(QUOTE) == 49
     new.stop()
     wait_for_job_of(programs, "back")
-    assert (back(COUNT), client(COUNT)) == (6, 6)
+    assert (back(COUNT), client(COUNT)) == (5, 5)
     assert not any("client" in one for one in jobs(programs))

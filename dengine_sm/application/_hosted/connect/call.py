@@ -18,25 +18,18 @@ class MachineCall(Call):
         fields: the first items of the array, which begin with the version of the caller's class.
         suffix: the bytes after the array, which carry the caller's decimal and trace contexts.
         key: the idempotency key, or empty.
-        is_task: whether a task makes the call.
     """
 
     is_typed = True
 
-    def __init__(self, fields: list[Any], suffix: bytes, key: str, is_task: bool) -> None:
+    def __init__(self, fields: list[Any], suffix: bytes, key: str) -> None:
         self._fields = [*fields, key] if key else fields
         self._suffix = suffix
         self.has_key = bool(key)
-        self.is_task = is_task
-        self.version: int = fields[0]
-        """The version of the machine's class that is sent with the call. `MachineSender.route` may
-        lower it for a task's call, so that the call does not trigger the deploy of a newer version.
-        """
-        self.own_version = self.version
         super().__init__(encode(self._fields) + suffix)
 
     def encoded(self) -> bytes:
-        """Return the bytes to send, with the present `version` and the call's session, if any."""
-        if self.session is None and self.version == self.own_version:
+        """Return the bytes to send, with the call's session, if any."""
+        if self.session is None:
             return self.command
-        return encode([self.version, *self._fields[1:], *(self.session or ())]) + self._suffix
+        return encode([*self._fields, *self.session]) + self._suffix

@@ -27,8 +27,8 @@ from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._base.unfrozen_time import unfrozen_s
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
-from dengine_sm._connect.declared_service import AsyncServing
 from dengine_sm._connect.opener import Opener
+from dengine_sm._connect.serving import AsyncServing
 from dengine_sm._rejected import awaits_migration
 from dengine_sm.application import Command, Machine, Operation, Query, result_of
 from dengine_sm.application._hosted.connect.batch_rows import Row, arguments_in
@@ -36,7 +36,6 @@ from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.application._hosted.connect.errors import NotLocalError
 from dengine_sm.application._model import spans
 from dengine_sm.application._model.operations import own_method
-from dengine_sm.application._model.tasks import CURRENT
 from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.calls import check_key
 from dengine_sm.application._runtime.queries import ReadableState
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
     from dengine_sm._connect.calls.series_caller import SeriesCaller
     from dengine_sm.application._hosted.connect.dispatcher import MachineDispatcher
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
-    from dengine_sm.application._hosted.connect.router import Decode
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -83,7 +81,7 @@ class _Base(BaseConnection, Generic[M]):
         if self._opener.is_readonly:
             raise _cannot_execute(call)
         fields, suffix = own_method(Command, call, self._machine).parts(args, kwargs)
-        return MachineCall(fields, suffix, key, is_task=CURRENT.get(None) is not None)
+        return MachineCall(fields, suffix, key)
 
     def _series_caller(self, call: Command[Any, Any, Any]) -> SeriesCaller:
         """Check the command of `execute_many`, and return the caller that runs it for each row."""
@@ -141,14 +139,14 @@ class _Base(BaseConnection, Generic[M]):
 
     def _forwarded_query(
         self, call: Query[M, P, R], args: Any, kwargs: Any, schema_error: Exception | None
-    ) -> tuple[Query[M, P, R], tuple[bytes, Decode, Exception | None]]:
+    ) -> tuple[Query[M, P, R], tuple[bytes, Exception | None]]:
         """Encode a query that the node has to answer.
 
         Return the query's method in this connection's class, and the arguments for
         `MachineRouter.query`.
         """
         call = own_method(Query, call, self._machine)
-        return call, (call.to_bytes(args, kwargs), partial(self._result, call), schema_error)
+        return call, (call.to_bytes(args, kwargs), schema_error)
 
     def _deploy_pauses(self) -> Iterator[float]:
         """Yield the pause before each retry of a query that has to wait for a deploy's migration.
@@ -310,7 +308,7 @@ class Connection(_Base[M], BlockingBase):
             watch.schema_error = exc.schema_error
 
         dispatcher = self._dispatcher()
-        with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
+        with closing(_ForwardedWatch(dispatcher, watch)) as primary:
             while True:
                 result = dispatcher.run(primary.next_change(), None)
                 yield self._answered(dispatcher, watch.call, result)
@@ -460,7 +458,7 @@ class AsyncConnection(_Base[M], AsyncBase):
             watch.schema_error = exc.schema_error
 
         dispatcher = self._dispatcher()
-        with closing(_ForwardedWatch(self, dispatcher, watch)) as primary:
+        with closing(_ForwardedWatch(dispatcher, watch)) as primary:
             while True:
                 result = await dispatcher.run_async(primary.next_change(), None)
                 yield self._answered(dispatcher, watch.call, result)
@@ -565,11 +563,10 @@ class _Watch(Generic[R]):
 class _ForwardedWatch:
     """Continues a watch in the process that runs the node."""
 
-    def __init__(self, connection: _Base[Any], by: MachineDispatcher, watch: _Watch[Any]) -> None:
+    def __init__(self, by: MachineDispatcher, watch: _Watch[Any]) -> None:
         self._dispatcher = by
         self._watch = watch
-        decode = partial(connection._result, watch.call)
-        self._begin = partial(by.router.watch, watch.query, decode, watch.schema_error)
+        self._begin = partial(by.router.watch, watch.query, watch.schema_error)
         self._results = self._begin()
 
     async def next_change(self) -> ApplyResult:

@@ -10,7 +10,7 @@ from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
-from dengine_sm.application._hosted.connect.router import Decode, MachineRouter
+from dengine_sm.application._hosted.connect.router import MachineRouter
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ProposalOutcomeUnknown
 
@@ -44,13 +44,13 @@ class MachineDispatcher(Dispatcher):
         finally:
             self._blocked.discard(call)
 
-    def query(self, query: bytes, decode: Decode, schema_error: Exception | None) -> ApplyResult:
+    def query(self, query: bytes, schema_error: Exception | None) -> ApplyResult:
         """Have the node run a query, and block until it has a result; see `MachineRouter.query`."""
-        asked = query, decode, schema_error
+        asked = query, schema_error
         return self.gate.run(self._ask, self.router.timeout_s, asked, self.load.parallel)
 
-    def _ask(self, asked: tuple[bytes, Decode, Exception | None], waited_s: float) -> ApplyResult:
-        query, decode, schema_error = asked
+    def _ask(self, asked: tuple[bytes, Exception | None], waited_s: float) -> ApplyResult:
+        query, schema_error = asked
         router = self.router
         began_s = time.monotonic() - waited_s
 
@@ -59,7 +59,7 @@ class MachineDispatcher(Dispatcher):
 
         if (spent_s := time.monotonic() - began_s) >= router.timeout_s:
             raise self.for_caller(too_late(router.timeout_s, False))
-        work = router.query(query, decode, schema_error, is_spared(), spent_s)
+        work = router.query(query, schema_error, is_spared(), spent_s)
         return self.run(work, router.timeout_s, False, began_s)
 
     def _try_query(self, query: bytes, waited_s: float) -> ApplyResult | None:

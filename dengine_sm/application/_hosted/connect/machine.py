@@ -6,9 +6,7 @@ from typing import TYPE_CHECKING
 
 import attrs
 
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.election.fingerprint import Description
-from dengine_sm._connect.election.loaded_code import program_names
 from dengine_sm._connect.machine_for_connect import Settings
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.shared_log_opener import SharedLogOpener
@@ -28,11 +26,6 @@ if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
     from dengine_sm.client import Client
 
-_NO_KEYWORD = (
-    "the attribute needs_serve has no effect in a Machine; write "
-    "`class %s(Machine, needs_serve=True)`"
-)
-
 
 @attrs.frozen
 class TypedMachine:
@@ -42,11 +35,6 @@ class TypedMachine:
     """
 
     cls: type[Machine]
-
-    @property
-    def needs_serve(self) -> bool:
-        """Whether the class's connections are clients until they call `serve()`."""
-        return self.cls.__needs_serve__
 
     def describe(self) -> Description:
         """Describe the class, so that the election can compare it with those of other processes."""
@@ -59,7 +47,6 @@ class TypedMachine:
             defined_at=cls.defined_at,
             deploys_at_start=False,
             methods=cls.operations,
-            programs=program_names(cls),
             schedules=periodic.declared_by(cls),
             indexes=declarations_of(cls),
             query_advice="; to run them here, connect with local_queries=True or readonly=True",
@@ -67,9 +54,6 @@ class TypedMachine:
 
     def connection(self, settings: Settings, *, is_async: bool) -> object:
         """Return a connection whose calls are typed."""
-        if getattr(self.cls, "needs_serve", None) is True and not self.needs_serve:
-            warn_once("dengine_sm.connect", _NO_KEYWORD, self.cls.__name__)
-
         connection_class = AsyncConnection if is_async else Connection
         if (directory := settings.directory) is None or directory.has_own_log:
             opener = Opener(self, settings)
@@ -112,5 +96,5 @@ class TypedMachine:
         election = None
         if worker is not None:
             part = MachinePrimaryPart(self.cls, worker, local)
-            election = ElectionLoop(worker, part, settings.service_context(worker.directory))
+            election = ElectionLoop(worker, part)
         return MachineDispatcher(MachineRouter(MachineSender(client, election)), local)

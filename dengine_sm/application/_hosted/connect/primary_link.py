@@ -257,6 +257,8 @@ class PrimaryLink:
             if (primary := worker.node or worker.other_primary) is None:
                 if worker.own.failure:
                     raise NotLocalError
+                if error := worker.error_after(self._timeout_s - left_s, worker.obstacle):
+                    raise error.with_traceback(None)
                 reason = f": {worker.obstacle}"
                 code = "UNAVAILABLE"
             else:

@@ -18,8 +18,7 @@ from dengine_sm.application._hosted.connect.feed import FeedServer, RecentEntrie
 from dengine_sm.application._hosted.connect.local_reads import LocalReader
 from dengine_sm.application._hosted.connect.preparation import Preparation
 from dengine_sm.config import StateMachineSection
-from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._internal import machine_of
+from dengine_sm.node import NodeBuilder
 from dengine_sm.node._state.data_directory import stored_by
 
 
@@ -60,11 +59,6 @@ class MachinePrimaryPart:
     def has_plugin(self, source: MachineSource) -> bool:
         """Tell whether the state is stored by an engine plugin, such as `sqlite`."""
         return ON in source.name
-
-    def is_deployed(self, node: Node) -> bool:
-        """Tell whether this process's schema has taken effect."""
-        machine = machine_of(node)
-        return machine is not None and bool(machine.state.is_deployed)
 
     def deploy_check(self) -> Preparation:
         """Return a new check of this process's deploy, which runs before a takeover."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 from dengine_sm._base.overload.shed import SPARED
 from dengine_sm._connect.calls.errors import as_from_server, closed
@@ -15,15 +15,11 @@ from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.election.rules import Happened
 from dengine_sm.application._hosted.connect.query_metrics import LocalQueries
 from dengine_sm.client._client import apply_result, close_sessions, query_encoded
-from dengine_sm.client._servers import ArgumentRefusedError
 from dengine_sm.client.watch import watch_query
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError, DEngineError
+from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node
 from dengine_sm.server._part import required_part
-
-Decode: TypeAlias = Callable[[ApplyResult], object]
-"""Converts a result to the caller's type; raises `TypeError` if the two are not compatible."""
 
 
 class MachineRouter(Router):
@@ -68,7 +64,6 @@ class MachineRouter(Router):
     async def query(
         self,
         query: bytes,
-        decode: Decode,
         schema_error: Exception | None,
         is_spared: bool,
         spent_s: float = 0.0,
@@ -78,9 +73,7 @@ class MachineRouter(Router):
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
-                return await self._forward(
-                    partial(query_encoded, self.client, query), query, decode, schema_error
-                )
+                return await self._forward(partial(query_encoded, self.client, query), schema_error)
             try:
                 return await required_part(node).run_query(node, query)
             except DEngineError as exc:
@@ -89,18 +82,9 @@ class MachineRouter(Router):
         return await self.retry(ask, spent_s=spent_s)
 
     async def _forward(
-        self,
-        ask: Callable[[], Awaitable[ApplyResult]],
-        query: bytes,
-        decode: Decode,
-        schema_error: Exception | None,
+        self, ask: Callable[[], Awaitable[ApplyResult]], schema_error: Exception | None
     ) -> ApplyResult:
-        """Send a query to the primary worker, or to the servers.
-
-        This process asks to become the primary worker only if its version of the class is higher,
-        or if the primary worker's code cannot run the query or returns a result that this code
-        cannot decode.
-        """
+        """Send a query to the primary worker, or to the servers."""
         if (worker := self.worker) is None:
             return await ask()
         # The primary worker's older code could answer, but that would hide that this newer code
@@ -108,25 +92,12 @@ class MachineRouter(Router):
         if schema_error and worker.own.has_newer_code:
             raise schema_error
 
-        worker.report_call(Happened.QUERY_FORWARDED)
         worker.forwards_queries = True
         worker.report(Happened.PRIMARY_ANSWERS)
-        try:
-            result = await ask()
-        except ArgumentRefusedError:
-            # No takeover: the service's rules for arguments also apply to a script that only reads.
-            raise
-        except ClientError as exc:
-            if exc.code == "INVALID_ARGUMENT" and worker.own.has_other_code:
-                worker.report_call(Happened.OWN_CODE_NEEDED)
-            raise
-
-        if worker.own.has_newer_code and not _is_readable(result, decode):
-            worker.report_call(Happened.OWN_CODE_NEEDED)
-        return result
+        return await ask()
 
     async def watch(
-        self, query: bytes, decode: Decode, schema_error: Exception | None
+        self, query: bytes, schema_error: Exception | None
     ) -> AsyncGenerator[ApplyResult]:
         """Yield the results of a watched query from the node.
 
@@ -138,7 +109,7 @@ class MachineRouter(Router):
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
             results = watch_query(self.client.servers, query, apply_result)
-            return await self._forward(results.__anext__, query, decode, schema_error)
+            return await self._forward(results.__anext__, schema_error)
 
         first = await self.retry(begin)
         assert results is not None
@@ -151,12 +122,3 @@ class MachineRouter(Router):
         finally:
             self._watches.discard(results)
             await results.aclose()
-
-
-def _is_readable(result: ApplyResult, decode: Decode) -> bool:
-    try:
-        if result.succeeded:
-            decode(result)
-    except TypeError:
-        return False
-    return True

@@ -6,16 +6,12 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Sequence
 from contextlib import suppress
-from typing import cast
 
-from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import command_error, crashed
 from dengine_sm._connect.calls.sender import Handed, Sender
-from dengine_sm._connect.election.fingerprint import CodeFingerprint, GivesWay
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
-from dengine_sm._connect.election.rules import Action, Happened
-from dengine_sm.application._hosted.connect.call import MachineCall
 from dengine_sm.client import Client
 from dengine_sm.client._client import send_all_keyed, send_keyed
 from dengine_sm.contract import ApplyResult
@@ -136,39 +132,13 @@ class MachineSender(Sender):
         for socket in self._idle_sockets:
             socket.close()
 
-    def route(self, calls: Sequence[Call]) -> Node | None:
-        """Return the node if it runs in this process; None if the commands must be sent to it.
-
-        If the commands need this process's code, this also asks to become the primary worker.
-        """
-        node = super().route(calls)
-        if (worker := self.worker) is None:
-            return None
-        if node is None and not all(call.is_task for call in calls):
-            worker.report_call(Happened.OWN_CODE_NEEDED)
-
-        for call in cast("Sequence[MachineCall]", calls):
-            call.version = call.own_version
-            # A script runs the service's tasks while it is the primary worker. The calls of those
-            # tasks must not deploy the script's version.
-            if (
-                node
-                and call.is_task
-                and worker.report(Happened.DEPLOY_POSSIBLE) is not Action.DEPLOY
-            ):
-                call.version = min(call.version, node.machine_class.version)
-
-        return node
-
     def may_send_directly(self, primary: CodeFingerprint) -> bool:
         """Tell whether a command may go straight to the primary worker, without `route`.
 
-        `route` tells the election of the primary worker about each command. The election needs to
-        know only of this process's first command, and of those while its code awaits a deploy.
+        It may not while `route` still has to create this process's membership file.
         """
         assert self.worker is not None
-        gives_way = self.worker.own.code.gives_way == GivesWay.AWAITS_DEPLOY
-        return self.worker.membership.has_commanded and not gives_way
+        return not self.worker.membership.is_put_off
 
     async def open_sessions(self, node: Node | None, count: int) -> Outcomes:
         """Commit the commands that open sessions in the machine's state."""
