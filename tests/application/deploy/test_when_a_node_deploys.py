@@ -269,12 +269,12 @@ async def test_a_command_during_a_deploy_waits_only_for_a_short_check(hosts, che
 
 
 async def test_a_removed_schedule_ends_once_the_older_node_has_stopped(hosts):
-    old, _ = await hosts.start_old(shop(HOURLY))
+    old, _ = await hosts.start_old(shop(HOURLY, ("hours=1", "seconds=9")))
     node = await hosts.start(shop(HOURLY, ("@every(timedelta(hours=1))", "")), serves=True)
     assert periodic.stored_in(state_of(node).rows)
 
     await old.stop()
-    await asyncio.sleep(3601)
+    await asyncio.sleep(10)
 
     assert not periodic.stored_in(state_of(node).rows)
 

@@ -48,7 +48,7 @@ def test_a_client_that_queries_changes_no_schema(data, edited, query, expected):
         assert show(script, query) == repr(expected)
 
     with connect(site(Site="motto: str = ''"), data).serve() as next_deploy:
-        do(next_deploy, "self.users[3] = self.users[1]")
+        do(next_deploy, "self.users[3] = User('cy')")
         assert show(next_deploy, "self.users[2].name, len(self.queue)") == "('eve', 1)"
 
 
@@ -132,12 +132,14 @@ def test_older_code_keeps_an_index_until_no_process_declares_it(data):
     with connect(new, data).serve() as deploy:
         do(deploy, "self.users[1].nick = 'a'")
 
-    with connect(new, data).serve() as standby:
-        with connect(site(User="nick: str = 'none'"), data).serve() as old:
-            do(old, "self.users[2] = User('eve')")
-            assert not accepts_duplicate(old)
-            standby.close()
-            assert accepts_duplicate(old)
+    with (
+        connect(new, data).serve() as standby,
+        connect(site(User="nick: str = 'none'"), data).serve() as old,
+    ):
+        do(old, "self.users[2] = User('eve')")
+        assert not accepts_duplicate(old)
+        standby.close()
+        assert accepts_duplicate(old)
 
 
 # Calls between them

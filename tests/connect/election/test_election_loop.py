@@ -44,18 +44,17 @@ def test_a_standby_takes_over_without_a_pause(tmp_path):
 
 def test_older_code_gives_newer_code_a_head_start_that_ends(tmp_path):
     older, newer = site(), site(("exec(code", "pass; exec(code"))
-    with connect(older, tmp_path).serve() as standby:
-        with connect(newer, tmp_path).serve() as primary:
-            until(lambda: worker_state(standby).own.primary)
-            step(standby)
+    with connect(older, tmp_path).serve() as standby, connect(newer, tmp_path).serve() as primary:
+        until(lambda: worker_state(standby).own.primary)
+        step(standby)
 
-            primary.close()
+        primary.close()
 
-            assert pause_of(standby) == 0.5
-            assert step(standby, 0.499) == 0.001
-            assert worker_state(standby).node is None
-            step(standby, 0.001)
-            until(lambda: worker_state(standby).node)
+        assert pause_of(standby) == 0.5
+        assert step(standby, 0.499) == 0.001
+        assert worker_state(standby).node is None
+        step(standby, 0.001)
+        until(lambda: worker_state(standby).node)
 
 
 def test_a_start_that_has_failed_is_repeated_after_a_second(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 import pytest
 from conformance.stores import Unsynced
 from support.applications import program
@@ -121,6 +122,7 @@ def test_an_old_standby_that_takes_over_leaves_what_a_new_worker_declares(tmp_pa
         ):
             whose(new)
             until(lambda: worker_state(idle).own.primary)
+            worker_state(idle).own = attrs.evolve(worker_state(idle).own, may_run_node=False)
             new.close()
 
             assert (whose(old), schedule_of(old)) == ("old", "0 0 1 * *")

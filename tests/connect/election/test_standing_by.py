@@ -1,6 +1,7 @@
 """What a worker does while another process is the primary worker, which the test plays."""
 
 import asyncio
+import errno
 import fcntl
 import json
 import math
@@ -143,6 +144,23 @@ async def test_a_client_does_not_wait_longer_for_an_announced_successor(host):
     await primary.stop()
 
     assert not client.state.is_starting
+
+
+async def test_a_worker_follows_on_a_full_disk_and_writes_its_file_later(host, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    worker = host.worker()
+    membership = worker.state.membership
+    with monkeypatch.context() as patch:
+        patch.setattr("dengine_sm._connect.election.membership.uninherited_file", refuse)
+        await host.greet(worker)
+    assert worker.election.find_node() is None
+    assert membership.is_put_off
+
+    membership.create()
+
+    assert (membership.count(), membership.is_put_off) == (1, False)
 
 
 async def test_a_worker_that_follows_stores_its_retention(host):

@@ -161,6 +161,7 @@ async def test_a_locked_directory_is_no_failure(host):
     worker = host.worker()
     worker.part.error = StorageLockedError("in use")
     worker.state.note_lock()  # as if only the storage were locked
+    worker.state.holder.clear()
 
     assert await worker.attempt() == 0.05
 

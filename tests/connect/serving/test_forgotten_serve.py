@@ -122,9 +122,11 @@ def test_a_client_of_stopped_data_logs_once_what_it_waits_for(tmp_path, caplog, 
         cli("backup", tmp_path / "copy", "--target", data, "--machine", "connect.variants:Counter")
         cli("restore", tmp_path / "copy", "--target", data := tmp_path / "restored")
 
-    with connect(Counter, data, timeout_s=0.2) as client:
-        with pytest.raises(ClientError, match="no result within") as raised:
-            client.execute(Counter.add, 1)
+    with (
+        connect(Counter, data, timeout_s=0.2) as client,
+        pytest.raises(ClientError, match="no result within") as raised,
+    ):
+        client.execute(Counter.add, 1)
 
     assert not raised.value.is_lasting
     assert caplog.text.count("a call waits: no service runs on") == 1
