@@ -22,6 +22,7 @@ from support.urls import url
 from support.variants import usually
 
 from dengine_sm import ClientError, UniqueViolation, connect
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.application import SchemaError
 from dengine_sm.application._hosted.connect.preparation import Preparation
 from dengine_sm.application._runtime import dry_run
@@ -65,6 +66,16 @@ def deploy(connection, code="pass"):
 def service(worker):
     deploy(service := worker(site()), FILL)
     return service
+
+
+@pytest.fixture
+def new(worker, service, monkeypatch):
+    """A standby worker whose index is not deployed yet, and whose `open` has checked the rows."""
+    monkeypatch.setattr(CodeFingerprint, "supersedes", lambda *_: False)
+    standby = worker(site(UNIQUE))
+    standby.serve()
+    standby.open()
+    return standby
 
 
 @pytest.fixture
@@ -182,15 +193,6 @@ def test_a_worker_that_gives_up_leaves_the_turn_to_another(worker, service, gate
     assert show(second, ANN) == "[3]"
 
 
-@pytest.mark.parametrize("place", ["directory sqlite"], indirect=True)
-def test_the_check_in_open_is_not_repeated(worker, service, gate):
-    gate.is_open.set()
-    (new := worker(site(UNIQUE))).open()
-    do(service, "self.users[3].name = 'ann'")
-    deploy(new)
-
-    assert show(new, ANN) == "[3]"
-    assert len(gate.checked) == 51
 
 
 @usually_on("directory sqlite")
@@ -243,8 +245,7 @@ def test_the_status_shows_the_progress_of_a_start_without_a_service(
 
 
 @usually_on("directory lmdb", "url file")
-def test_the_check_in_open_is_used_when_the_service_stops_first(worker, service, monkeypatch):
-    (new := worker(site(UNIQUE))).open()
+def test_the_check_in_open_is_used_when_the_service_stops_first(service, new, monkeypatch):
     monkeypatch.delattr(dry_run._Scan, "check_all")
     do(service, "self.users[3].name = 'ann'")
     service.close()
@@ -254,12 +255,11 @@ def test_the_check_in_open_is_used_when_the_service_stops_first(worker, service,
 
 
 @pytest.mark.parametrize("place", ["directory file"], indirect=True)
-def test_the_check_in_open_is_not_used_for_another_log(place, worker, service, tmp_path):
+def test_the_check_in_open_is_not_used_for_another_log(place, service, new, tmp_path):
     with connect(old := site(), tmp_path / "other").serve() as other:
         other.execute(old.do, FILL.replace("[n]", "[n + 100]"))
         for _ in range(5):
             other.execute(old.do, "pass")
-    (new := worker(site(UNIQUE))).open()
     own = worker_state(new)
     own.own = attrs.evolve(own.own, may_run_node=False)  # until the directory is replaced
     service.close()

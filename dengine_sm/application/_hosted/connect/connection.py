@@ -609,7 +609,7 @@ def _answer(state: ReadableState, query: bytes, read: ReadSet | None) -> ApplyRe
 def _check_newer_code(dispatcher: MachineDispatcher) -> None:
     """If this process has newer code than the primary worker, check that it can read the state.
 
-    `open` thus raises a schema error at once, rather than at the first command.
+    `open` thus raises a schema error at once, rather than at the first query.
     """
     if dispatcher.local is not None and dispatcher.worker and dispatcher.worker.own.has_newer_code:
         try:
