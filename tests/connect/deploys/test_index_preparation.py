@@ -193,8 +193,6 @@ def test_a_worker_that_gives_up_leaves_the_turn_to_another(worker, service, gate
     assert show(second, ANN) == "[3]"
 
 
-
-
 @usually_on("directory sqlite")
 def test_a_version_is_converted_beside_the_service(worker, service, gate, later):
     new = worker(site(UNIQUE, more=version_2("User(old.name.lower())")))
