@@ -70,11 +70,11 @@ def where(request, tmp_path, monkeypatch):
     return f"{request.getfixturevalue('postgres_dsn')}?schema=log_{uuid.uuid4().hex}"
 
 
-def record(billing):
-    billing.execute(Billing.record, 7)
-    billing.once("key").execute(Billing.record, 8)
-    billing.execute_many(Billing.record, [(9,)])
-    return billing.query(Billing.invoices)
+def record(billing, cls=Billing):
+    billing.execute(cls.record, 7)
+    billing.once("key").execute(cls.record, 8)
+    billing.execute_many(cls.record, [(9,)])
+    return billing.query(cls.invoices)
 
 
 def in_a_task(service, step):

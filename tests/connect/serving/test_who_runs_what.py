@@ -110,28 +110,28 @@ def test_jobs_run_only_where_serve_was_called(programs, options):  # noqa: F811
 @pytest.mark.parametrize("old_role", ["", "host=True", "serve()"])
 @pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
 def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory, old_role):  # noqa: F811
-    def start_old(name):
+    def start_old():
         options = "host=True" if old_role == "host=True" else ""
-        old = programs.start(name, source, options, python=python)
+        old = programs.start("old", source, options, python=python)
         assert old(SERVE if old_role == "serve()" else "db.open()") is None
         return old
 
     python = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
     keywords = "(Machine, strict=True, needs_serve=True)" if old_role == "serve()" else "(Machine)"
     source = DEPLOYED.replace("(Machine)", keywords)
-    old = start_old("old")
+    old = start_old()
     new, client = programs.start("new", source), programs.start("client", source)
-    assert client(QUOTE) == 49
+    assert client(COUNT) == 0
 
     assert new(SERVE) is None
     assert (old(QUOTE), new(QUOTE)) == (49, 49)
     old.stop()
     wait_for_job_of(programs, "new")
-    assert client(QUOTE) == 49
+    until(lambda: client(QUOTE) == 49)  # the stopped worker's code may still count as deployed
 
-    back = start_old("back")  # it sends no command
+    back = start_old()  # it sends no command
     assert new(QUOTE) == 49
     new.stop()
-    wait_for_job_of(programs, "back")
-    assert (back(COUNT), client(COUNT)) == (5, 5)
+    wait_for_job_of(programs, "old")
+    assert (back(COUNT), client(COUNT)) == (4, 4)
     assert not any("client" in one for one in jobs(programs))

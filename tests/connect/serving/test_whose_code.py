@@ -149,7 +149,7 @@ def test_an_edited_reader_of_the_last_release_leaves_jobs_to_the_service(
     assert (service(SERVE), service(QUOTE)) == (None, 49)
     service.stop()
 
-    notebook = programs.start("service", PERIODIC.replace("49", "1"), python=python, host="other")
+    notebook = programs.start("notebook", PERIODIC.replace("49", "1"), python=python)
     assert notebook(QUOTES) == 1
     until(lambda: "timers and tasks wait for the service" in notebook.log())
 
