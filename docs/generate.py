@@ -30,8 +30,8 @@ from prometheus_client.core import Metric
 
 from dengine_sm import Machine, NodeBuilder, after_commit, backup, command, config, contract, task
 from dengine_sm._loader.origins import PluginStatus
-from dengine_sm.application._code_warnings import WarningKind
 from dengine_sm.application._hosted.conformance.suite import MachineTests
+from dengine_sm.application._refused_code import RefusedCode
 from dengine_sm.cli import _exit_codes, _index, main
 from dengine_sm.conformance import _suite
 from dengine_sm.conformance._backup_target import suite as target_suite
@@ -246,32 +246,25 @@ def _methods() -> Iterator[str]:
     yield _table(("Method", "Default", "What it must do"), *rows)
 
 
-_WARNING_TITLES = {
-    WarningKind.TWO_PLACES: "One record stored in two places",
-    WarningKind.CHANGED_WHILE_SHARED: "A change of an object that two rows share",
-    WarningKind.REMOVED_IN_LOOP: "A loop that goes on after a removal",
-    WarningKind.INEXACT_LOOKUP: "A float among decimals",
-    WarningKind.INVALID_ROW: "A lookup while a row is invalid",
-    WarningKind.AMBIGUOUS_JSON: "Ambiguous JSON",
-    WarningKind.OMITTED_KEY: "A new key that older callers erase",
-    WarningKind.UNFIT_EXTRA: "A new field that clashes with an extra key",
-    WarningKind.MAY_BE_COPY: "A copy that loses newer fields",
-    WarningKind.EQUALS_PAST: "A copy of a record from the history",
-    WarningKind.MAY_BE_RESENT: "A record replaced by an older caller's copy",
-    WarningKind.MAY_BE_MOVED: "A record rebuilt instead of moved",
-    WarningKind.MAY_BE_DEFAULT: "A value computed from an omitted field",
+_REFUSAL_TITLES = {
+    RefusedCode.TWO_PLACES: "One record stored in two places",
+    RefusedCode.CHANGED_WHILE_SHARED: "A change of an object that two rows share",
+    RefusedCode.REMOVED_IN_LOOP: "A loop that goes on after a removal",
+    RefusedCode.INEXACT_LOOKUP: "A float among decimals",
+    RefusedCode.INVALID_ROW: "A lookup while a row is invalid",
+    RefusedCode.AMBIGUOUS_JSON: "Ambiguous JSON",
 }
 """The headings of the refusals whose names do not describe the mistake."""
 
 
 def _warnings() -> Iterator[str]:
-    docstrings = _attribute_docstrings(WarningKind)
-    for warning in WarningKind:
+    docstrings = _attribute_docstrings(RefusedCode)
+    for warning in RefusedCode:
         message = "".join(
             text + ("" if field is None else "<name>")
             for text, field, _, _ in string.Formatter().parse(warning.value)
         )
-        yield f"## {_WARNING_TITLES.get(warning, warning.name.replace('_', ' ').capitalize())}"
+        yield f"## {_REFUSAL_TITLES.get(warning, warning.name.replace('_', ' ').capitalize())}"
         yield docstrings.get(warning.name, "")
         yield f"```text\n{textwrap.fill(message, 100, break_on_hyphens=False)}\n```"
 

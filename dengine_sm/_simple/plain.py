@@ -130,7 +130,6 @@ class PlainAdapter(Adapter):
     """
 
     __traits__ = CUSTOM
-    query = Adapter.handle_query  # for `Node.query` with bytes
 
     def __init__(self, cls: type, directory: Path, create: Callable[[Path], object]) -> None:
         if findings := _findings(cls):

@@ -9,7 +9,7 @@ import math
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
 
-from dengine_sm.application._code_warnings import WarningKind, refuse
+from dengine_sm.application._refused_code import RefusedCode, refuse
 from dengine_sm.application._types.values import OneOf, Type
 
 _FRACTIONS = frozenset([float, Decimal])
@@ -24,10 +24,10 @@ def require_exact(types: Iterable[Type], value: object) -> None:
     """Raise TypeError if `value` has one kind of fraction where `types` allow only the other."""
     if isinstance(value, float):
         if _fractions_of(types) == {Decimal} and math.isfinite(value):
-            refuse(WarningKind.INEXACT_LOOKUP, "float", "Decimal")
+            refuse(RefusedCode.INEXACT_LOOKUP, "float", "Decimal")
     elif isinstance(value, Decimal):
         if _fractions_of(types) == {float} and not _equals_a_float(value):
-            refuse(WarningKind.INEXACT_LOOKUP, "Decimal", "float")
+            refuse(RefusedCode.INEXACT_LOOKUP, "Decimal", "float")
     elif isinstance(value, tuple):
         tuples = [member for member in _members(types) if _is_tuple(member)]
         for position, item in enumerate(value):

@@ -18,7 +18,6 @@ from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm.application._code_warnings import WarningKind, refuse, running_name
 from dengine_sm.application._containers import aliases
 from dengine_sm.application._containers.change_detection import Watch
 from dengine_sm.application._containers.containers import (
@@ -32,6 +31,7 @@ from dengine_sm.application._containers.indexes import Order
 from dengine_sm.application._containers.labels import WRONG_VALUE
 from dengine_sm.application._containers.layout import PLAIN, Column
 from dengine_sm.application._containers.undo import UndoLog
+from dengine_sm.application._refused_code import RefusedCode, refuse, running_name
 from dengine_sm.storage._overlay import Overlay
 
 K = TypeVar("K")
@@ -324,7 +324,7 @@ class IdentityMap:
                 tracked = tracked.saved_as(row)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # the value may be valid by the end of the command
-            refuse(WarningKind.INVALID_ROW)
+            refuse(RefusedCode.INVALID_ROW)
             return False
 
         # An index that is inherited from an earlier version has no types. Its paths have only the

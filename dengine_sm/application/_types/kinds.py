@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm.application._code_warnings import StrictError
+from dengine_sm.application._refused_code import RefusedCodeError
 from dengine_sm.application._types.abstract import abstract_checker, concrete_repr, is_allowed
 from dengine_sm.application._types.base import (
     MAX_NESTING,
@@ -463,7 +463,7 @@ class OneOf(Type):
             for name in first:
                 try:
                     return name, codecs[name].encode(value)
-                except StrictError:
+                except RefusedCodeError:
                     raise
                 except TypeError:
                     continue

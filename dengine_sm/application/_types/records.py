@@ -14,7 +14,7 @@ from typing import Any, get_args, get_origin
 import attrs
 
 from dengine_sm._rejected import Rejected
-from dengine_sm.application._code_warnings import StrictError, WarningKind, refuse
+from dengine_sm.application._refused_code import RefusedCode, RefusedCodeError, refuse
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.hints import hints_of, unqualified
 from dengine_sm.application._types.pydantic_rules import is_pydantic
@@ -22,7 +22,7 @@ from dengine_sm.application._types.scalars import SCALARS
 
 _LEAVES = frozenset(SCALARS)
 _TEXT = str, bytes, UserString
-_REFUSALS = ValueError, AssertionError, Rejected, StrictError
+_REFUSALS = ValueError, AssertionError, Rejected, RefusedCodeError
 
 
 def has_fields(cls: type) -> bool:
@@ -200,7 +200,7 @@ def validate(value: Any) -> None:
     """Run the validators of all records in a value that a client has sent, without changing it.
 
     The first error is raised. A validator may convert its input, and then crash on its own result,
-    so a crash becomes a `StrictError` with advice.
+    so a crash becomes a `RefusedCodeError` with advice.
     """
     cls: Any = type(value)
     if cls not in _LEAVES and (validator := _validator_of(cls)):
@@ -209,7 +209,7 @@ def validate(value: Any) -> None:
         except Exception as exc:
             if not isinstance(exc, _REFUSALS) and not isinstance(exc.__cause__, _REFUSALS):
                 error = f"{type(exc).__name__}: {exc}"
-                refuse(WarningKind.CRASHED_VALIDATOR, cls.__qualname__, error)
+                refuse(RefusedCode.CRASHED_VALIDATOR, cls.__qualname__, error)
             raise
 
 

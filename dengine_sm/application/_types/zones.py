@@ -9,7 +9,7 @@ from datetime import datetime, timedelta, timezone, tzinfo
 from functools import lru_cache
 from zoneinfo import ZoneInfo
 
-from dengine_sm.application._code_warnings import WarningKind, refuse
+from dengine_sm.application._refused_code import RefusedCode, refuse
 from dengine_sm.application._types.misfits import IS_REPLAYING
 
 FIXED: set[type] = {timezone}
@@ -29,7 +29,7 @@ def name_of(value: datetime, offset: timedelta) -> str:
     """Return the zone name to store with an aware datetime, or "" if only its offset is kept.
 
     Raises:
-        StrictError: a zone with daylight saving time would be stored as only an offset.
+        RefusedCodeError: a zone with daylight saving time would be stored as only an offset.
     """
     zone = value.tzinfo
     assert zone is not None
@@ -50,7 +50,7 @@ def name_of(value: datetime, offset: timedelta) -> str:
     # Refuse a zone whose offset changes in the year. A pytz zone object has only one offset, so
     # ask the `ZoneInfo` of the same name, if there is one.
     if len({*_offsets_in(value.year, named_zone or zone)}) > 1:
-        refuse(WarningKind.UNNAMED_ZONE, type(zone).__qualname__)
+        refuse(RefusedCode.UNNAMED_ZONE, type(zone).__qualname__)
     return key  # another host may know a zone of this name
 
 

@@ -20,7 +20,7 @@ from support.cli import cli_async
 from typing_extensions import TypedDict
 
 from dengine_sm import Machine, command, query
-from dengine_sm.application._code_warnings import StrictError
+from dengine_sm.application._refused_code import RefusedCodeError
 from dengine_sm.application.text import from_json, json_of, parse_arguments
 from dengine_sm.application.values import type_of
 from dengine_sm.server import NodeServer
@@ -150,7 +150,7 @@ def test_the_json_of_a_record_is_read_back_or_is_refused():
     values += [In(1), Out(1), Paid(amount=1), Hidden(amount=1), Ratio(1), Positive(1)]
 
     for first, second in permutations(values, 2):
-        with suppress(StrictError):
+        with suppress(RefusedCodeError):
             assert read(type(first) | type(second), json_of(second)) == second, first
 
 
@@ -176,7 +176,7 @@ def test_nested_ambiguities_make_each_record_at_most_twice():
     for _ in range(30):
         sent = {"inner": sent}
 
-    with pytest.raises(StrictError):
+    with pytest.raises(RefusedCodeError):
         read(Left | Right, sent)
 
     assert made[Left] < 60

@@ -9,7 +9,7 @@ from typing import Any
 from urllib.parse import parse_qsl
 
 from dengine_sm.application import Operation
-from dengine_sm.application._code_warnings import StrictError
+from dengine_sm.application._refused_code import RefusedCodeError
 from dengine_sm.application.text import (
     from_request,
     from_url_text,
@@ -58,7 +58,7 @@ def _parameter(type_: Type, text: str) -> Any:
     """Return the value of a parameter in a URL.
 
     The text is read as JSON if the OpenAPI document asks for JSON there. Otherwise, or if that
-    fails with anything but a `StrictError`, it is read like an argument on the command line.
+    fails with anything but a `RefusedCodeError`, it is read like an argument on the command line.
     """
     if not type_.classes <= {str, bytes, type(None)}:
         # This only enforces the limits on JSON. Text that is not JSON, such as a date, is fine.
@@ -68,7 +68,7 @@ def _parameter(type_: Type, text: str) -> Any:
     if is_json_in_url(type_):
         try:
             return from_request(type_, _parse(text.encode()))
-        except StrictError:
+        except RefusedCodeError:
             raise
         except (TypeError, ValueError):
             pass

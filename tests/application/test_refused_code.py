@@ -11,7 +11,7 @@ import pytest
 from support.applications import node_of, program, replayed
 
 from dengine_sm import CommandFailed, Machine, Part, connect
-from dengine_sm.application._code_warnings import WarningKind
+from dengine_sm.application._refused_code import RefusedCode
 
 SHOP = """
 import copy, pydantic
@@ -198,7 +198,7 @@ def test_the_unstored_attribute_of_a_part_is_refused():
 
 
 def test_each_refusal_has_a_description_for_the_manual():
-    body = ast.parse(inspect.getsource(WarningKind)).body[0].body
+    body = ast.parse(inspect.getsource(RefusedCode)).body[0].body
 
     described = [
         member.targets[0].id
@@ -206,4 +206,4 @@ def test_each_refusal_has_a_description_for_the_manual():
         if isinstance(member, ast.Assign) and isinstance(below, ast.Expr)
     ]
 
-    assert described == [one.name for one in WarningKind]
+    assert described == [one.name for one in RefusedCode]

@@ -3,24 +3,21 @@
 If the right result of such code is known, the node gives that result instead. Only the replay of a
 log of `machine NAME/1` refuses nothing, because its calls have to give their earlier results.
 
-The value of a `WarningKind` is its message, which ends with the remedy. The manual's list of
+The value of a `RefusedCode` is its message, which ends with the remedy. The manual's list of
 refusals is generated from the docstrings of the members.
 """
 
 from __future__ import annotations
 
 import inspect
-import sys
 from contextvars import ContextVar
 from enum import Enum
-from types import FrameType
-from typing import Any, Protocol
+from typing import Any
 
-from dengine_sm._base.log_once import warn_once
 from dengine_sm.application._types.misfits import IS_REPLAYING
 
 
-class WarningKind(Enum):
+class RefusedCode(Enum):
     """The kinds of code that are refused, because they may not do what their author means.
 
     The line raises `TypeError`, or the class or deploy is refused. That also holds for a test that
@@ -151,130 +148,21 @@ class WarningKind(Enum):
     fixture may define its task again for each test.
     """
 
-    SHARED_DEFAULT = (
-        "{}: existing rows, and rows that older code inserts, share one value of its factory. "
-        "Deploy the field with a constant default, and set it with a command"
-    )
-    """A deploy adds a field whose default comes from a factory, such as `uuid4`.
-
-    All existing rows share one value. Add the field with a constant default, and then set it with a
-    command.
-    """
-
-    OMITTED_KEY = (
-        "{}: an older caller omits this optional key, so storing its argument removes the key. "
-        "Keep the value in a field of its own"
-    )
-    """A deploy adds a `NotRequired` key to a `TypedDict`.
-
-    An older caller omits the key, so storing its argument removes the key. Use a field of a record
-    instead.
-    """
-
-    UNFIT_EXTRA = (
-        "{}: a row has an extra key of that name with a value of another type. The field has its "
-        "default there, and model_extra has the stored value. Give the field another name"
-    )
-    """A stored model has an extra key with the name of a new field, but with another type.
-
-    The field has its default in that row. Give the field another name.
-    """
-
-    MAY_BE_COPY = (
-        "{call} is missing the field {}, and has stored a record that may be a copy of another. A "
-        "copy does not get the original's value in that field. Store the original instead"
-    )
-    """Old code overwrites or removes a record, and stores what may be a copy of it.
-
-    The copy does not get the fields that newer code has added to the original. Store the original.
-    This also holds when a record was read with `at=`, from a backup or from a restored directory,
-    and the same process stores a copy.
-    """
-
-    EQUALS_PAST = (
-        "{call} is missing the field {}, and has stored a record that may be a copy of one that "
-        "was read in the past, because they are equal. Unless it is new, store the original"
-    )
-    """Old code stores a record that equals one that it has read in the past.
-
-    Unless it is new, store the original. This is only a warning.
-    """
-
-    MAY_BE_RESENT = (
-        "{call} removes a record with a value in {}, and inserts a similar one from a caller that "
-        "is missing this field. If that is the same record, move the stored one instead"
-    )
-    """A command removes a record, and inserts a similar one from an older caller.
-
-    The caller does not know the newer fields, so the new record has their defaults. Move the stored
-    record instead.
-    """
-
-    MAY_BE_MOVED = (
-        "{call} removes a record with a value in {}, and stores another without that value. If "
-        "that is the same record, move the stored one and then change it"
-    )
-    """A command removes a record that has a newer field, and stores another without it.
-
-    The value of that field is gone, which is right only if the records are unrelated. Otherwise,
-    move the stored record, and then change it. This is only a warning.
-    """
-
-    MAY_BE_DEFAULT = (
-        "{call} has changed {} for an older caller, whose argument has only the default in that "
-        "field. If the new value depends on it, read the stored value instead"
-    )
-    """A command changes a field of an argument, and its older caller has omitted that field.
-
-    The new value may depend on the field's default. Compute it from the stored value instead.
-    """
-
-    UNDEPLOYED_CODE = (
-        "{call} runs in a process that is not the service, and whose code is not the deployed "
-        "code: {}. Run the script from the deployed code; other code is deployed by the service, "
-        "when it calls serve()"
-    )
-    """A command runs outside the service, with code that is not the deployed code.
-
-    This happens when a script from an edited checkout sends a command on a shared log: the script's
-    code would run the command. The call raises `CodeNotDeployed`. Run the script from
-    the deployed code.
-    """
-
-    UNENFORCED_INDEX = (
-        "a command writes values of the unique index {!r}, whose deploy has to wait or has failed, "
-        "so nothing refuses a duplicate. Deploy the index alone, before the code that relies on it"
-    )
-    """A command writes a value of a new unique index, whose deploy waits or has failed.
-
-    Nothing could refuse a duplicate, so the call raises `DeployPending`. Deploy the index
-    alone, before the code that relies on it.
-    """
-
     def text(self, *details: str, function: Any = None) -> str:
         """Return the message, with `details` and the name of `function` filled in."""
         return self.value.format(*details, call=getattr(function, "__qualname__", "this code"))
 
 
-class StrictError(TypeError):
+class RefusedCodeError(TypeError):
     """Code is refused, because it may not do what its author means."""
-
-
-class Code(Protocol):
-    """The user's code that a refusal is about."""
-
-    @property
-    def function(self) -> Any:
-        """The command or query that the refusal is about, or None."""
 
 
 RUNNING: ContextVar[Any] = ContextVar("scope")
 """The `Scope` of the command or query that is running."""
-_ONLY_LOGGED = WarningKind.MAY_BE_MOVED, WarningKind.EQUALS_PAST, WarningKind.UNFIT_EXTRA
 
 
-def refuse(kind: WarningKind, *details: str, line: str = "") -> None:
-    """Raise `StrictError`, unless the calls in a log of `machine NAME/1` are being replayed.
+def refuse(kind: RefusedCode, *details: str, line: str = "") -> None:
+    """Raise `RefusedCodeError`, unless the calls in a log of `machine NAME/1` are being replayed.
 
     Args:
         kind: what is refused.
@@ -287,42 +175,13 @@ def refuse(kind: WarningKind, *details: str, line: str = "") -> None:
 
     function = getattr(RUNNING.get(None), "function", None)
     text = kind.text(*details, function=function)
-    raise StrictError(f"{line}: {text}" if line else text)
-
-
-def warn(kind: WarningKind, *details: str, code: Code | None = None, line: str = "") -> None:
-    """Refuse `code`, or log a warning once for each line if correct code can cause `kind` too."""
-    function = getattr(code or RUNNING.get(None), "function", None)
-    text = kind.text(*details, function=function)
-    if kind not in _ONLY_LOGGED and not IS_REPLAYING.get():
-        raise StrictError(f"{line}: {text}" if line else text)
-
-    line = line or user_line() or first_line(function)
-    warn_once("dengine_sm.application", "%s%s", line and f"{line}: ", text, source=function)
+    raise RefusedCodeError(f"{line}: {text}" if line else text)
 
 
 def running_name() -> str:
     """Return the name of the outermost running command or query, to show in a warning."""
     function = getattr(RUNNING.get(None), "function", None)
     return getattr(function, "__qualname__", "code outside of a command")
-
-
-def user_line() -> str:
-    """Return the file and line of the user's innermost frame in the running command or query.
-
-    A frame counts as the user's if it is neither in this package nor in the standard library. The
-    result is empty if the user's method has already returned.
-    """
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        module = frame.f_globals.get("__name__") or ""
-        package = module.partition(".")[0]
-        if package != "dengine_sm" and package not in sys.stdlib_module_names:
-            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-        if frame.f_code.co_qualname == "Scope.run":  # outer frames are the node's or the caller's
-            break
-        frame = frame.f_back
-    return ""
 
 
 def first_line(function: Any) -> str:
