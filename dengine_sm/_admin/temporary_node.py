@@ -3,7 +3,7 @@
 In these cases, the node needs the machine's class, from `--machine` or from a configuration file
 that names the backend:
 
-- `call` and `query` run the code that they are given. A strict machine refuses commands from edited
+- `call` and `query` run the code that they are given. A `Machine` refuses commands from edited
   code. While a timer is due and no service runs, `call` refuses a command, because the timer has to
   run first.
 - `tasks list`, `timers list` and `dashboard` need the class to show arguments, and `dashboard` to
