@@ -49,7 +49,7 @@ class Custom(SimpleStateMachine):
     def save(self, path): path.write_bytes(self.text)
     def load(self, path): self.text = path.read_bytes()
 
-with connect(Typed, "typed/") as typed, connect(Custom, "custom/") as custom:
+with connect(Typed, "typed/").serve() as typed, connect(Custom, "custom/").serve() as custom:
     with typed.serve(), custom.serve():
         typed.execute(Typed.add), custom.execute(b"x")
         if not sys.argv[1:]:
@@ -122,7 +122,7 @@ def test_many_threads_of_two_workers_see_each_command_once_and_whole(cls, tmp_pa
         return moves
 
     with ExitStack() as stack:
-        banks = [stack.enter_context(connect(cls, tmp_path)) for _ in range(2)]
+        banks = [stack.enter_context(connect(cls, tmp_path).serve()) for _ in range(2)]
         threads = stack.enter_context(ThreadPoolExecutor(THREADS))
 
         results = sorted(threads.map(call, range(THREADS * ROUNDS)))

@@ -103,7 +103,7 @@ class Counter(Machine):
 CUSTOM = """
 from dengine_sm import SimpleStateMachine
 class Counter(SimpleStateMachine):
-    needs_serve, total = True, 0
+    total = 0
     def apply(self, command): self.total += int(command)
     def query(self, query): return b"%d" % self.total
     def save(self, path): path.write_text(str(self.total))

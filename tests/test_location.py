@@ -71,7 +71,7 @@ def _in_an_empty_directory(tmp_path, monkeypatch):
 
 
 def add(where, **options):
-    with connect(Counter, where, **options) as counter:
+    with connect(Counter, where, **options).serve() as counter:
         return counter.execute(Counter.add)
 
 
@@ -298,7 +298,7 @@ def test_config_check_refuses_what_run_refuses(text, problem):
 @pytest.mark.slow
 def test_a_directory_takes_its_backend_from_connect_and_remembers_it():
     def backend(**options):
-        with connect(Counter, "data/", **options) as counter:
+        with connect(Counter, "data/", **options).serve() as counter:
             return counter.execute(Counter.add), counter.status()["backend"]
 
     assert backend() == (1, "Counter")
@@ -330,12 +330,12 @@ def test_false_from_any_source_keeps_tasks_from_running(variable, run_tasks, mon
     with monkeypatch.context() as patch:
         if variable:
             patch.setenv("DENGINE_SM__NODE__RUN_TASKS", variable)
-        with connect(Counter, "data/", run_tasks=run_tasks) as counter:
+        with connect(Counter, "data/", run_tasks=run_tasks).serve() as counter:
             counter.execute(Counter.notify)
             assert counter.status()["machine"]["tasks"]["pending"] == 1
         assert sent == []
 
-    with connect(Counter, "data/"):
+    with connect(Counter, "data/").serve():
         until(lambda: sent)
 
 

@@ -66,7 +66,7 @@ CONNECT = """
 from dengine_sm import CustomRejected, connect
 from tally import Tally
 
-with connect(Tally, "./data") as primary, connect(Tally, "./data") as other:
+with connect(Tally, "./data").serve() as primary, connect(Tally, "./data").serve() as other:
     primary.execute(b"1")
     print(int(other.execute(b"2")), int(primary.query(b"")))
     try:

@@ -115,7 +115,7 @@ def test_a_configuration_names_the_backend(tmp_path):
 
 
 def test_an_application_installs(tmp_path):
-    with connect(Journal, tmp_path / "data") as journal:
+    with connect(Journal, tmp_path / "data").serve() as journal:
         journal.execute(Journal.append, "a")
         cli("backup", tmp_path / "backup.tar", "--target", tmp_path / "data")
 

@@ -68,7 +68,7 @@ if sys.argv[2:]:  # it is killed after it has created so many records of branche
             os.kill(os.getpid(), signal.SIGKILL)
 
     layout.write_branch = write_and_die
-with connect(Shop, sys.argv[1], timeout_s=100) as shop:
+with connect(Shop, sys.argv[1], timeout_s=100).serve() as shop:
     print(shop.execute(Shop.place, "chair"))
 """
 
@@ -305,7 +305,7 @@ def test_several_workers_restore_once():
 @slow
 @pytest.mark.parametrize("records", [0, 1, 2])
 def test_a_killed_restore_is_repeated_and_never_served(records):
-    with connect(Shop, file_for("a")) as shop:
+    with connect(Shop, file_for("a")).serve() as shop:
         shop.execute(Shop.place, "chair")
         cli("snapshot", "--target", "a")
         shop.execute(Shop.place, "table")
@@ -314,7 +314,7 @@ def test_a_killed_restore_is_repeated_and_never_served(records):
 
     with pytest.raises(StorageError, match="restore has not finished"):
         asyncio.run(node_on("b", Shop, backup=BackupSection()).start())
-    with connect(Shop, "b.toml") as shop:
+    with connect(Shop, "b.toml").serve() as shop:
         assert shop.query(Shop.count) == 2
 
     cli("verify", "--target", "backup")
@@ -324,7 +324,7 @@ def test_a_killed_restore_is_repeated_and_never_served(records):
 def test_connect_takes_the_setting_as_its_backup():
     section = BackupSection("backup", auto_restore=True)
     for count, data in enumerate(["a/", "b/"], 1):
-        with connect(Shop, data, backup=section) as shop:
+        with connect(Shop, data, backup=section).serve() as shop:
             assert shop.execute(Shop.place, "chair") == count
 
     with pytest.raises(ConfigError, match="section already"):
@@ -341,15 +341,15 @@ def test_a_deploy_that_fails_leaves_the_backup_with_the_old_instance():
     class Extended(Shop, version=2):
         visits: int = 0
 
-    with connect(Shop, file_for("old")) as old:
+    with connect(Shop, file_for("old")).serve() as old:
         old.execute(Shop.place, "chair")
         until(lambda: not old.status()["backup"]["lag_entries"])
 
-        with pytest.raises(SchemaError, match="orders"), connect(Misspelt, file_for("new")):
+        with pytest.raises(SchemaError, match="orders"), connect(Misspelt, file_for("new")).serve():
             pass
 
         assert (branches(), old.execute(Shop.place, "table")) == ([1], 2)
-    with connect(Extended, file_for("new")) as new:
+    with connect(Extended, file_for("new")).serve() as new:
         assert new.execute(Extended.place, "lamp") == 3
 
 
@@ -358,14 +358,14 @@ def test_an_unchanged_schema_is_restored_only_once(monkeypatch):
     monkeypatch.delattr(Takeover, "copy")
 
     for count, data in enumerate("abc", 1):
-        with connect(Shop, file_for(data)) as shop:
+        with connect(Shop, file_for(data)).serve() as shop:
             assert shop.execute(Shop.place, "chair") == count
 
 
 @slow
 def test_a_script_without_a_retention_deletes_no_history():
     def live(data, **options):
-        with connect(Shop, file_for(data), **options) as shop:
+        with connect(Shop, file_for(data), **options).serve() as shop:
             shop.execute(Shop.place, "chair")
             newest = max(snapshots(), default=0)
             cli("snapshot", "--target", f"{data}/")
@@ -386,16 +386,16 @@ def test_a_script_without_a_retention_deletes_no_history():
 
 @slow
 def test_containers_go_back_in_time_after_one_start_on_the_restored_directory():
-    with connect(Shop, file_for("a")) as shop:
+    with connect(Shop, file_for("a")).serve() as shop:
         shop.execute(Shop.place, "chair")
         shop.execute(Shop.place, "mistake")
     before = cli_json("history", "--command", "place", "--target", "backup")[0]["position"]
 
     cli("restore", "backup", "--until", before, "--target", "before", "--take-over")
-    with connect(Shop, file_for("before")) as shop:
+    with connect(Shop, file_for("before")).serve() as shop:
         until(lambda: shop.status()["backup"]["shipped_index"])
 
-    with connect(Shop, file_for("b")) as shop:
+    with connect(Shop, file_for("b")).serve() as shop:
         assert shop.query(Shop.count) == 1
 
 

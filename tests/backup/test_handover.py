@@ -302,7 +302,7 @@ async def test_a_port_in_use_leaves_the_old_instance_alone(way):
             if way == "connect":
                 config = attrs.evolve(config_of("new"), server=ServerSection(listen=address))
                 with pytest.raises(ServerError, match="cannot listen"):
-                    await asyncio.to_thread(connect(Shop, config).__enter__)
+                    await asyncio.to_thread(connect(Shop, config).serve)
             else:
                 (file := file_for("new")).write_text(file.read_text().replace("false", "true"))
                 words = "-m", "dengine_sm.cli", "run", "--config", file, "--listen", address
@@ -314,12 +314,12 @@ async def test_a_port_in_use_leaves_the_old_instance_alone(way):
 
 def test_a_worker_waits_for_the_handover_beyond_its_timeout(clocks):
     def place():
-        with connect(Shop, file, timeout_s=0.5) as shop:
+        with connect(Shop, file, timeout_s=0.5).serve() as shop:
             return shop.status()["last_applied"]["index"]
 
     clocks.pause_s, file = None, file_for("new")
     with ThreadPoolExecutor() as pool:
-        with connect(Shop, file_for("old")) as old:
+        with connect(Shop, file_for("old")).serve() as old:
             old.execute(Shop.place, "chair")
             first = pool.submit(place)
             until(lambda: branches()[1:])
@@ -460,17 +460,17 @@ async def test_the_snapshots_of_handovers_expire(monkeypatch):
 
 
 def test_the_error_of_an_empty_directory_that_requires_data_restores_it():
-    with connect(Shop, "data/", backup="backup") as shop:
+    with connect(Shop, "data/", backup="backup").serve() as shop:
         shop.execute(Shop.place, "chair")
     shutil.rmtree("data")
 
     with (
         pytest.raises(DataLossError) as raised,
-        connect(Shop, "data/", backup="backup", create=False),
+        connect(Shop, "data/", backup="backup", create=False).serve(),
     ):
         pass
 
     assert not os.path.exists("data/log")
     cli(*str(raised.value).partition("run: dengine-sm ")[2].split())
-    with connect(Shop, "data/", backup="backup", create=False) as shop:
+    with connect(Shop, "data/", backup="backup", create=False).serve() as shop:
         assert shop.execute(Shop.place, "table") == 2

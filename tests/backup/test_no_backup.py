@@ -79,7 +79,7 @@ def test_verify_tells_an_empty_directory_from_the_remains_of_a_node(tmp_path):
     found = json.loads(cli("verify", "--target", tmp_path, "--json", code=3).stdout)
     assert "has no backup: it is empty" in found["problem"]
 
-    with connect(Journal, tmp_path) as journal:
+    with connect(Journal, tmp_path).serve() as journal:
         journal.query(Journal.read)
     shutil.rmtree(tmp_path / "log")
 

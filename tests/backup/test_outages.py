@@ -149,7 +149,7 @@ def like_a_hung_mount(event, arguments):
 
 hung = []
 sys.addaudithook(like_a_hung_mount)
-with connect(Journal, sys.argv[1], backup=sys.argv[2]) as journal:
+with connect(Journal, sys.argv[1], backup=sys.argv[2]).serve() as journal:
     with hang:
         until(lambda: journal.execute(Journal.append, "before") and hung)
         journal.execute(Journal.append, "while it hangs")

@@ -405,7 +405,7 @@ def test_abandoning_commits_needs_both_until_and_take_over(data, target, source)
         return data.with_name(name)
 
     def write(path):
-        with connect(Notes, path, backup=target.name) as notes:
+        with connect(Notes, path, backup=target.name).serve() as notes:
             notes.execute(Notes.write, 1, "text")
             if path == data and source == "file.tar":
                 cli("backup", origin, "--target", data)
@@ -572,13 +572,13 @@ async def test_a_directory_with_data_waits_for_an_unmounted_disk(data, tmp_path)
 def test_a_new_service_beside_an_empty_target_is_logged_or_forbidden(data, target, caplog):
     with (
         pytest.raises(DataLossError, match="holds no data"),
-        connect(Notes, data, backup=target.name, create=False),
+        connect(Notes, data, backup=target.name, create=False).serve(),
     ):
         pass
     assert list(Path(target.name).iterdir()) == []
 
     for create in (True, True, False):
-        with connect(Notes, data, backup=target.name, create=create) as notes:
+        with connect(Notes, data, backup=target.name, create=create).serve() as notes:
             notes.execute(Notes.write, 1, "text")
 
     [warning] = [one.getMessage() for one in caplog.records if one.name == "dengine_sm.backup"]
@@ -651,9 +651,8 @@ def test_wrong_targets_are_refused(data):
     ]:
         with pytest.raises(ConfigError, match=text):
             connect(Notes, data, backup=backup)
-    for settings in ({"readonly": True}, {"host": False}):
-        with pytest.raises(ConfigError, match="only for a directory"):
-            connect(Notes, data, backup="./backup", **settings)
+    with pytest.raises(ConfigError, match="only for a directory"):
+        connect(Notes, data, backup="./backup", readonly=True)
     shared = NodeConfig(
         NodeSection(data_dir=data), log=LogSection("nats"), backup=BackupSection("b")
     )
@@ -665,9 +664,9 @@ def test_wrong_targets_are_refused(data):
 
 @pytest.mark.slow
 def test_a_worker_with_a_backup_takes_over_from_a_script_without(data, target):
-    with connect(Notes, data) as script:
+    with connect(Notes, data).serve() as script:
         script.execute(Notes.write, 1, "one")
-        with connect(Notes, data, backup=target.name) as worker:
+        with connect(Notes, data, backup=target.name).serve() as worker:
             worker.execute(Notes.write, 2, "two")
             until(lambda: listing(target).snapshots)
         script.execute(Notes.write, 3, "three")
@@ -680,7 +679,7 @@ def test_object_storage_is_remembered_without_its_secret(data, monkeypatch):
         s3.use(monkeypatch)
         s3.answers_to_lose = 1
         for number, backup in enumerate([s3.url("shop"), None]):
-            with connect(Notes, data, backup=backup) as notes:
+            with connect(Notes, data, backup=backup).serve() as notes:
                 notes.execute(Notes.write, number, "text")
         assert entries_in(open_target(s3.url("shop"))) == local_entries(data)
     assert SECRET.encode() not in (data / ".backup").read_bytes()

@@ -102,7 +102,7 @@ def shop():
 
 
 def test_tells_what_changed_an_order_while_the_service_runs(shop, tmp_path):
-    with connect(shop.Shop, tmp_path) as service:
+    with connect(shop.Shop, tmp_path).serve() as service:
         for id in (7, 8):
             service.execute(shop.Shop.place, id, shop.Order("new"))
         service.execute(shop.Shop.mark, 7, "paid\x1b\x9b\u202e")
@@ -175,7 +175,7 @@ async def test_omits_the_changes_of_other_commands_and_counts_no_upkeep_as_a_cal
 
 
 def test_names_a_timer_and_not_the_call_that_it_preceded(shop, tmp_path):
-    with connect(shop.Shop, tmp_path) as service:
+    with connect(shop.Shop, tmp_path).serve() as service:
         service.execute(shop.Shop.place, 7, shop.Order("new"))
         service.execute(shop.Shop.mark_soon, 7, "late")
         service.execute(shop.Shop.place, 8, shop.Order("new"))
@@ -189,7 +189,7 @@ def test_names_a_timer_and_not_the_call_that_it_preceded(shop, tmp_path):
 def test_masks_secrets(shop, tmp_path):
     secret = shop.pydantic.SecretStr("hunter2")
     more = {"X-Auth-Token": "hunter2", "url": "db://ann:hunter2@host", "plain": "seen"}
-    with connect(shop.Shop, tmp_path) as service:
+    with connect(shop.Shop, tmp_path).serve() as service:
         service.execute(shop.Shop.place, 7, shop.Order("new", secret, "hunter2"))
         service.execute(shop.Shop.log_in, 7, "hunter2", secret, more)
         service.execute(shop.Shop.set_password, "hunter2")
@@ -209,7 +209,7 @@ def test_masks_secrets(shop, tmp_path):
 def edited(tmp_path_factory):
     """A directory in which each kind of field has changed."""
     data = tmp_path_factory.mktemp("edited")
-    with connect(machine := site(IMPORTS, Site=FIELDS), data) as service:
+    with connect(machine := site(IMPORTS, Site=FIELDS), data).serve() as service:
         for code in (
             "self.numbers.extend(range(10)); self.tags |= {'a', '7'}",
             "self.numbers.insert(4, 99)",
@@ -298,7 +298,7 @@ def test_refuses_a_filter_that_cannot_match(edited, words, text):
 @pytest.mark.slow
 def test_the_changes_lead_to_the_state_of_a_model(tmp_path):
     rng, model, expected = random.Random(36), {}, []
-    with connect(machine := site(IMPORTS, Site=FIELDS), tmp_path) as service:
+    with connect(machine := site(IMPORTS, Site=FIELDS), tmp_path).serve() as service:
         for _ in range(80):
             key = lambda: repr(rng.choice(["a", "b", "c", "d" * 99]))  # noqa: E731 - short
             steps = [f"x[{key()}] = {rng.randrange(3)}" for _ in range(4)]

@@ -147,7 +147,7 @@ def serving(*options):
 
 
 def fill_shop(**options):
-    with connect(Shop, "data/", **options) as shop:
+    with connect(Shop, "data/", **options).serve() as shop:
         shop.execute(Shop.sell)
         shop.execute(Shop.remind)
 
@@ -156,7 +156,7 @@ def place_of(kind, stack, new_log, *options):
     """Offer the data in `data/` as a kind of location, and return that."""
     match kind:
         case "connected":
-            stack.enter_context(connect(Shop, "data/"))
+            stack.enter_context(connect(Shop, "data/").serve())
         case "served":
             stack.enter_context(serving(*options))
         case "server":
@@ -356,7 +356,7 @@ def test_writing_to_a_stopped_directory_keeps_its_backend_history_and_backup(mon
     assert cli("query", "count", "--target", "safe", *SHOP.split()).stdout == "4\n"
     assert cli("history", "--target", "data/").stdout.count("sell()") == 4
     assert cli_json("tasks", "list", "--target", "data/")[0]["failures"] == job["failures"]
-    with connect(Shop, "data/") as shop:
+    with connect(Shop, "data/").serve() as shop:
         assert (shop.query(Shop.count), shop.status()["backend"]) == (4, "Shop on sqlite")
 
 

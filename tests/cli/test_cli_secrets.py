@@ -199,7 +199,7 @@ def test_lists_unusual_values_as_printable_json(tmp_path, caplog):
         {10**5000: b"\xff"},
         nested,
     )
-    with connect(odd.Odd, data) as service:
+    with connect(odd.Odd, data).serve() as service:
         service.execute(odd.Odd.put, value)
         listings = [["history", "--field", "items", "--json"], ["dump"]]
         listings += [[kind, "list", "--json"] for kind in ("tasks", "timers")]
@@ -259,7 +259,7 @@ async def test_a_time_says_which_commits_a_clock_that_was_ahead_leaves_out(
 @pytest.mark.slow
 def test_a_restored_directory_dates_its_start_and_starts_without_a_warning(tmp_path, caplog):
     counter, data, restored = program(COUNTER).Counter, tmp_path / "data", tmp_path / "restored"
-    with connect(counter, data) as service:
+    with connect(counter, data).serve() as service:
         service.execute(counter.add)
         cli("snapshot", "--target", data)
     until = datetime.now(UTC)
@@ -267,7 +267,7 @@ def test_a_restored_directory_dates_its_start_and_starts_without_a_warning(tmp_p
 
     with connect(counter, restored, readonly=True, at=until) as past:
         assert past.query(counter.get) == 1
-    with caplog.at_level(logging.INFO), connect(counter, restored) as service:
+    with caplog.at_level(logging.INFO), connect(counter, restored).serve() as service:
         assert service.query(counter.get) == 1
 
     said = [(one.levelname, one.message) for one in caplog.records if "rebuilding" in one.message]

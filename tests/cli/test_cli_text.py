@@ -46,7 +46,7 @@ def on_terminal(*words):
 
 @pytest.fixture
 def custom(tmp_path):
-    with connect(Sum, tmp_path, host=True) as machine:
+    with connect(Sum, tmp_path).serve() as machine:
         machine.execute(b"add 1")
         yield "--target", str(tmp_path)
 
@@ -95,19 +95,19 @@ def test_call_sends_the_command_of_a_custom_machine(custom):
 
 
 def test_call_opens_the_directory_of_a_stopped_custom_machine(tmp_path):
-    with connect(Sum, tmp_path) as machine:
+    with connect(Sum, tmp_path).serve() as machine:
         machine.execute(b"add 1")
 
     assert cli("call", "add 2", "--target", tmp_path, "--machine", "support.sums:Sum").stdout == "3"
 
 
 def test_call_refuses_a_version_that_is_not_deployed(tmp_path):
-    with connect(Sum, tmp_path) as machine:
+    with connect(Sum, tmp_path).serve() as machine:
         machine.execute(b"add 1")
     later = "--target", tmp_path, "--machine", "support.sums:Hundreds"
 
     assert "deploy that version first" in cli("call", "add 2", *later, code=3).stderr
-    with connect(Sum, tmp_path) as machine:
+    with connect(Sum, tmp_path).serve() as machine:
         assert machine.query(b"total") == b"1"
 
 

@@ -101,9 +101,18 @@ def on_host(name, url):
     with ExitStack() as stack:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("DENGINE_SM_CACHE_DIR", str(Path(name).absolute()))
-            club = stack.enter_context(connect(Club, url))
+            club = stack.enter_context(connect(Club, url).serve())
             club.query(Club.names)
         yield club
+
+
+def open_as(role, machine, url, **options):
+    """Open a URL as the service, a client or a reader, and close it again."""
+    with connect(machine, url, readonly=role == "reader", **options) as connection:
+        if role == "service":
+            connection.serve()
+        else:
+            connection.open()
 
 
 def fill(club):
@@ -128,7 +137,7 @@ def url(postgres_dsn):  # noqa: F811 - the fixture
 
 @pytest.fixture
 def data():
-    with connect(Club, "./data") as club:
+    with connect(Club, "./data").serve() as club:
         fill(club)
     return "data"
 
@@ -230,7 +239,7 @@ def test_a_laptop_operates_a_service_without_its_code(url, monkeypatch):
     cli("backup", "club.tar", "--target", "node.toml")
     cli("restore", "club.tar", "--target", "copy")
     for directory in ("./restored", "./copy"):
-        with connect(Club, directory) as club:
+        with connect(Club, directory).serve() as club:
             assert club.query(Club.names) == ["ada", "cy"]
     assert files_with(b"ada", "laptop") == []
 
@@ -323,7 +332,10 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
 
     assert "history did not come along" in cli("move", data, "--target", "$DATABASE_URL").stdout
 
-    with pytest.raises(StorageError, match="its data is moved to"), connect(Club, "./data") as club:
+    with (
+        pytest.raises(StorageError, match="its data is moved to"),
+        connect(Club, "./data").serve() as club,
+    ):
         club.execute(Club.join, "forgotten")
     with pytest.raises(StorageError, match="its data is moved to"):
         connect(Club, "./data", readonly=True).open()
@@ -338,7 +350,7 @@ def test_keys_timers_and_tasks_survive_a_round_trip(data, any_url, monkeypatch):
     with pytest.raises(DEngineError, match="is sealed at record"), on_host("one", any_url):
         pass
     assert len(lines("history", "--target", any_url, "--command", "join")) == 2
-    with connect(Club, "./back") as club:
+    with connect(Club, "./back").serve() as club:
         assert club.once("first").execute(Club.join, "ada") == 1
         assert club.once("second").execute(Club.join, "cy") == 2
         assert club.execute(Club.join, "di") == 3
@@ -353,15 +365,10 @@ def test_every_log_refuses_another_application_and_names_the_remedy(any_url, mon
         pass
     remedy = "of 'machine Club'.* of its own, .*(schema=NAME|/PREFIX|/STREAM)"
 
-    for host, options in [
-        ("laptop", {}),
-        ("b", {}),
-        ("b", {"host": False}),
-        ("b", {"readonly": True}),
-    ]:
+    for host, role in [("laptop", "service"), ("b", "service"), ("b", "client"), ("b", "reader")]:
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path(host).absolute()))
-        with pytest.raises(DEngineError, match=remedy), connect(Other, any_url, **options):
-            pass
+        with pytest.raises(DEngineError, match=remedy):
+            open_as(role, Other, any_url)
 
 
 @pytest.mark.slow
@@ -370,9 +377,9 @@ def test_another_search_path_neither_reads_nor_moves_the_log(url):
     with on_host("one", production) as club:
         fill(club)
 
-    for options in ({}, {"readonly": True}):
-        with pytest.raises(DEngineError, match="=staging"), connect(Club, staging, **options):
-            pass
+    for role in ("service", "reader"):
+        with pytest.raises(DEngineError, match="=staging"):
+            open_as(role, Club, staging)
     assert "schema=NAME" in cli("move", staging, "--target", "back", code=3).stderr
     assert len(lines("history", "--target", url, "--command", "join")) == 1
 
@@ -386,9 +393,9 @@ def test_a_log_serves_nobody_until_its_move_has_finished(data, any_url, monkeypa
     with monkeypatch.context() as patch:
         patch.setattr(move, "seed_log", interrupt)
         cli("move", data, "--target", any_url, code=130)
-    for options in ({}, {"create": False}, {"host": False}, {"readonly": True}):
-        with pytest.raises(DEngineError, match="being filled"), connect(Club, any_url, **options):
-            pass
+    for role, create in [("service", True), ("service", False), ("client", True), ("reader", True)]:
+        with pytest.raises(DEngineError, match="being filled"):
+            open_as(role, Club, any_url, create=create)
     assert "being filled" in cli("history", "--target", any_url, code=4).stderr
 
     cli("move", data, "--target", any_url)
@@ -400,7 +407,7 @@ def test_a_log_serves_nobody_until_its_move_has_finished(data, any_url, monkeypa
 @pytest.mark.slow
 def test_a_move_refuses_what_is_in_use_or_has_data(data, url, monkeypatch):
     monkeypatch.setattr(move, "_FADE_S", 0)
-    with connect(Club, "./data") as club:
+    with connect(Club, "./data").serve() as club:
         club.query(Club.names)
         assert "in use" in cli("move", data, "--target", url, code=4).stderr
     with on_host("one", url):
@@ -428,10 +435,13 @@ def test_an_interrupted_move_can_be_repeated(data, url, no_wait, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(move, step, interrupt)
             cli("move", url, "--target", "back", code=130)
-        with pytest.raises(StorageError, match="has not finished"), connect(Club, "./back") as club:
+        with (
+            pytest.raises(StorageError, match="has not finished"),
+            connect(Club, "./back").serve() as club,
+        ):
             club.query(Club.names)
     cli("move", url, "--target", "back")
-    with connect(Club, "./back") as club:
+    with connect(Club, "./back").serve() as club:
         assert club.query(Club.names) == ["ada"]
 
 

@@ -18,6 +18,7 @@ from support.browser import open_tab
 from support.cli import cli
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.urls import url as url
 
 from dengine_sm import Machine, PermanentError, Secret, after_commit, command, connect, query, task
 from dengine_sm.node._process_notes import ReadCacheWarning
@@ -129,7 +130,7 @@ def test_refuses_a_wrong_command_line(line, code, message):
 
 @pytest.mark.slow
 def test_only_reads_and_only_for_the_holder_of_the_token():
-    with connect(Shop, "data/") as shop, dashboard("data") as address:
+    with connect(Shop, "data/").serve() as shop, dashboard("data") as address:
         shop.execute(Shop.join, "ann", PIN)
         root, pins = address.rsplit("/", 2)[0], f"{address}machine/fields/pins"
 
@@ -152,7 +153,7 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
         tab.wait_for("No process has this directory open", f"'{Path.cwd()}/my data'")
         assert [*Path("my data").iterdir()] == []
 
-        with connect(Shop, "my data/") as shop:
+        with connect(Shop, "my data/").serve() as shop:
             shop.execute(Shop.join, "ann", PIN)
             tab.wait_for("No problems found.", "1 item")
             assert titles(tab) == []
@@ -161,18 +162,28 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
             of_a_worker.clear()
         assert status_at(address)["lost"] == "closed"
 
-        with connect(NewShop, "my data/") as shop:
+        with connect(NewShop, "my data/").serve() as shop:
             assert shop.query(NewShop.members) == 1
             monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=100 << 20))
-            tab.wait_for("nearly full: 100.0 MiB free", "A deploy is waiting", "rating: adds")
+            tab.wait_for("nearly full: 100.0 MiB free")
 
     tab.wait_for("The dashboard does not answer", "The figures below are old.")
 
 
 @pytest.mark.slow
+def test_the_page_shows_a_deploy_that_waits_for_another_host(tab, url, monkeypatch):
+    with connect(Shop, url).serve():
+        monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("other host").absolute()))
+
+        with connect(NewShop, url).serve(), dashboard(url) as address:
+            tab.open(address)
+            tab.wait_for("A deploy is waiting", "rating: adds")
+
+
+@pytest.mark.slow
 def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
     Path("backup").mkdir()
-    with connect(Shop, "data/", backup="backup/") as shop, dashboard("data") as address:
+    with connect(Shop, "data/", backup="backup/").serve() as shop, dashboard("data") as address:
         shop.execute(Shop.join, MARKUP, PIN)
         until(lambda: status_at(address)["backup"]["lag_entries"] == 0)
         Path("backup").rename("unmounted")
@@ -206,9 +217,9 @@ def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
 
 @pytest.mark.slow
 def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monkeypatch):  # noqa: F811 - the fixture
-    url = f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
-    monkeypatch.setenv("SHOP_URL", url)
-    with connect(Shop, url) as shop:
+    postgres_url = f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}"
+    monkeypatch.setenv("SHOP_URL", postgres_url)
+    with connect(Shop, postgres_url).serve() as shop:
         shop.execute(Shop.join, "ann", PIN)
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("laptop").absolute()))
         with dashboard("$SHOP_URL") as address:
@@ -221,10 +232,10 @@ def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monke
             tab.wait_for("1 timer has failed", "no route to ann", "--target '$SHOP_URL'")
             for view in ("status", "machine/tasks", "machine/calls"):
                 code, answer = ask(address + view)
-                assert (code, PIN in answer, url in answer) == (200, False, False)
+                assert (code, PIN in answer, postgres_url in answer) == (200, False, False)
             shop.close()
 
             monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
-            with connect(NewShop, url) as new:
+            with connect(NewShop, postgres_url).serve() as new:
                 new.execute(NewShop.join, "bob", PIN)
                 until(lambda: status_at(address)["machine"]["version"] == 2)

@@ -173,9 +173,8 @@ def service(where, cls=Depot, **options):
     """Run the service on another computer."""
     with pytest.MonkeyPatch.context() as host:
         host.setenv("DENGINE_SM_CACHE_DIR", str(Path("server").absolute()))
-        depot = connect(cls, where, host=True, **options)
-        depot.query(cls.has_new_tasks)
-    with depot:
+        serving = connect(cls, where, **options).serve()
+    with serving as depot:
         yield depot
         until(lambda: not depot.query(cls.has_new_tasks))
 

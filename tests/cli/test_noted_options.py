@@ -252,7 +252,7 @@ def test_check_prints_json_for_a_database_that_is_down():
 
 
 def test_a_machine_on_another_database_is_refused():
-    with connect(Counter, configure("server", database="shop-db")) as counter:
+    with connect(Counter, configure("server", database="shop-db")).serve() as counter:
         counter.execute(Counter.add)
 
     assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
@@ -366,7 +366,7 @@ def test_run_keeps_the_stored_engine(backend, has_note, caplog):
 
 
 def test_run_keeps_the_engine_of_a_machine():
-    with connect(Counter, "data/", backend="local") as counter:
+    with connect(Counter, "data/", backend="local").serve() as counter:
         counter.execute(Counter.add)
 
     assert backend_of_run(machine=f"{__name__}:Counter") == "Counter on local"

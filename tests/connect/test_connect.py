@@ -146,7 +146,10 @@ def test_nothing_is_opened_before_the_first_call(data: Path) -> None:
 def test_a_foreign_directory_is_refused_and_left_alone(tmp_path: Path) -> None:
     (tmp_path / "letter.txt").touch()
 
-    with pytest.raises(DataLossError, match="not a data directory"), connect(Tickets, tmp_path):
+    with (
+        pytest.raises(DataLossError, match="not a data directory"),
+        connect(Tickets, tmp_path).serve(),
+    ):
         pass
 
     assert os.listdir(tmp_path) == ["letter.txt"]
@@ -154,13 +157,13 @@ def test_a_foreign_directory_is_refused_and_left_alone(tmp_path: Path) -> None:
 
 def test_the_directory_of_another_machine_is_refused(data: Path) -> None:
     with connect(Tickets, data), pytest.raises(ConfigError, match="holds Tickets, not Other"):
-        connect(Other, data).__enter__()
+        connect(Other, data).serve()
 
 
 def test_a_long_path_gets_a_private_socket(data: Path) -> None:
     data /= "long " * 30
 
-    with connect(Tickets, data), connect(Tickets, data) as guest:
+    with connect(Tickets, data), connect(Tickets, data).serve() as guest:
         assert guest.execute(Tickets.sell, 1) == 1
         paths = data / ".connect", data / ".connect/node"
         assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o700, 0o600]
@@ -179,7 +182,7 @@ def test_the_server_of_a_config_moves_with_the_primary_worker(
     )
     first, second = connect(Tickets, file), connect(Tickets, str(file))
 
-    with first, second, connect(Tickets, address, token=TOKEN) as remote:
+    with first.serve(), second.serve(), connect(Tickets, address, token=TOKEN) as remote:
         assert [second.execute(Tickets.sell, 1), remote.execute(Tickets.sell, 1)] == [1, 2]
         first.close()
         assert remote.execute(Tickets.sell, 1) == 3
@@ -196,7 +199,7 @@ def test_the_command_line_reaches_the_primary_worker(data: Path) -> None:
         done = subprocess.run(command, capture_output=True, text=True, check=True)
         return json.JSONDecoder().raw_decode(done.stdout)[0]
 
-    with connect(Tickets, data):
+    with connect(Tickets, data).serve():
         assert first_line("status", "--json")["running"]
         assert first_line("dump")["machine"] == "Tickets"
 
@@ -211,7 +214,7 @@ def test_results_and_errors_are_the_same_in_the_primary_worker_and_elsewhere(
     data: Path, is_primary: bool
 ) -> None:
     wrong: Any = "one"
-    with connect(Tickets, data) as primary, connect(Tickets, data) as guest:
+    with connect(Tickets, data).serve() as primary, connect(Tickets, data).serve() as guest:
         tickets = primary if is_primary else guest
 
         assert [tickets.once("a").execute(Tickets.sell, 2) for _ in range(2)] == [2, 2]
@@ -230,6 +233,7 @@ def test_results_and_errors_are_the_same_in_the_primary_worker_and_elsewhere(
 
 def test_one_connection_serves_many_threads_and_event_loops(data: Path) -> None:
     tickets = connect_async(Tickets, data)
+    tickets.serve()
 
     async def sell() -> list[int]:
         return await asyncio.gather(*(tickets.execute(Tickets.sell, 1) for _ in range(25)))
@@ -309,7 +313,8 @@ def test_no_command_is_lost_or_repeated_when_primary_workers_are_killed(
     for worker in workers:  # all at once, in a new directory
         worker.send("primary_pid")
     assert len({worker.receive() for worker in workers}) == 1
-    with tickets, ThreadPoolExecutor(8) as pool:
+    with tickets.serve(), ThreadPoolExecutor(8) as pool:
+        assert tickets.execute(Tickets.primary_pid) != os.getpid()
         totals = tickets.watch(Tickets.total)
         assert next(totals) == 0
         selling = [pool.submit(sell, thread) for thread in range(8)]
@@ -380,7 +385,7 @@ def test_a_child_of_a_killed_primary_worker_holds_nobody_up(start: Start, data: 
     with open(reading), open(writing, "w"):
         primary = start(pass_fds=[reading])
         primary.ask("sell", 1)
-        with connect(Tickets, data) as tickets:
+        with connect(Tickets, data).serve() as tickets:
             tickets.execute(Tickets.sell, 1)
             primary.ask("fork", reading)
 
@@ -400,7 +405,7 @@ def test_the_exit_of_a_child_leaves_the_primary_worker_running(start: Start, dat
         child = psutil.Process(primary.ask("fork", reading))
     until(lambda: child.status() == psutil.STATUS_ZOMBIE)
 
-    with connect(Tickets, data) as tickets:
+    with connect(Tickets, data).serve() as tickets:
         assert tickets.execute(Tickets.sell, 1) == 2
         assert tickets.execute(Tickets.primary_pid) == primary.pid
 
@@ -410,12 +415,13 @@ def test_a_child_calls_its_parent_and_then_takes_over(data: Path) -> None:
     ours, theirs = context.Pipe()
 
     def work() -> None:
+        tickets.serve()
         for _ in range(2):
             theirs.send((tickets.execute(Tickets.sell, 1), tickets.execute(Tickets.primary_pid)))
             theirs.recv()
 
     with ours, theirs:
-        with connect(Tickets, data) as tickets:
+        with connect(Tickets, data).serve() as tickets:
             child = context.Process(target=work, daemon=True)
             child.start()
             assert ours.recv() == (1, os.getpid())
@@ -492,7 +498,7 @@ def test_an_exception_group_from_apply_is_reported_with_its_remedy(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Newer Pythons copy a group on its way up, and `make test-python` runs this file."""
-    with connect(Brittle, tmp_path) as connection, pytest.raises(ClientError):
+    with connect(Brittle, tmp_path).serve() as connection, pytest.raises(ClientError):
         connection.execute(b"group")
 
     assert caplog.text.count("fix the code") == 1

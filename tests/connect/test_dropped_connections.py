@@ -19,6 +19,10 @@ class Shop(Machine):
         self.sold += 1
         return self.sold
 
+def serve(*names):
+    for name in names:
+        connect(Shop, name).serve()
+
 def settle():
     gc.collect()
     for thread in threading.enumerate():
@@ -45,11 +49,12 @@ def run(directory, code):
 
 def test_warns_once_for_each_line_and_keeps_the_node(tmp_path):
     code = """
+serve("a/", "b/", "c/")
 for name in ("a/", "b/"):
     connect(Shop, name).execute(Shop.sell)
 asyncio.run(connect_async(Shop, "c/").execute(Shop.sell))
 settle()
-with connect(Shop, "a/", host=False) as client:
+with connect(Shop, "a/") as client:
     print(client.execute(Shop.sell))
 """
     lines = [
@@ -66,10 +71,11 @@ import warnings
 from dengine_sm._connect import dropped
 
 connect(Shop, "never/")
-with connect(Shop, "closed/") as closed:
+with connect(Shop, "closed/").serve() as closed:
     closed.execute(Shop.sell)
 del closed
 connect(Shop, "closed/", readonly=True).open()
+serve("kept/", "script/")
 kept = connect(Shop, "kept/")
 kept.execute(Shop.sell)
 warnings.simplefilter("ignore", DeprecationWarning)  # of a fork with threads
@@ -94,6 +100,7 @@ gc.collect()
 def test_warns_only_when_the_last_copy_is_dropped(tmp_path):
     code = """
 import copy
+serve("kept/", "other/", "dropped/", "lost/")
 kept = copy.copy(connect(Shop, "kept/"))
 kept.open()
 settle()
@@ -119,6 +126,7 @@ def test_is_silent_during_a_slow_exit(tmp_path):
 import atexit
 from dengine_sm._connect import dropped
 
+serve("script/")
 shop = [connect(Shop, "script/")]
 shop[0].open()
 dropped._GRACE_S = 0
@@ -144,7 +152,7 @@ elif Imported:
     awaited.serve()
 else:
     defined = connect(Shop, "defined/")
-    defined.open()
+    defined.serve()
 """
     lines = [
         'awaited = connect_async(Imported, "awaited/")',
@@ -177,7 +185,7 @@ import multiprocessing, weakref
 def visit_often():
     openers = []
     for _ in range(3):
-        with connect(Shop, "data/") as shop:
+        with connect(Shop, "data/").serve() as shop:
             shop.execute(Shop.sell)
         openers.append(weakref.ref(shop._opener))
     del shop

@@ -57,7 +57,7 @@ def test_a_sleeping_watchdog_reports_a_long_command(tmp_path, monkeypatch):
 
     monkeypatch.setattr(watchdog.logger, "error", report)
     RELEASED.clear()
-    with connect(Shop, tmp_path, timeout_s=120) as shop:
+    with connect(Shop, tmp_path, timeout_s=120).serve() as shop:
         shop.execute(Shop.sell)
         until(lambda: sleeping and sleeping[-1].is_asleep)
 
@@ -80,7 +80,7 @@ def test_a_standby_reports_each_query_that_follows_a_pause(tmp_path, monkeypatch
         lines = primary.metrics().splitlines()
         return sum(float(one.split()[-1]) for one in lines if "_count{" in one and '"total"' in one)
 
-    with connect(Shop, tmp_path) as primary, connect(Shop, tmp_path) as standby:
+    with connect(Shop, tmp_path).serve() as primary, connect(Shop, tmp_path).serve() as standby:
         primary.execute(Shop.sell)
         for count in (1, 2, 3):
             standby.query(Shop.total)

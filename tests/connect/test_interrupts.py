@@ -1,5 +1,6 @@
 """Ctrl-C ends a wait for a start. Each wait here would outlast its test."""
 
+import os
 import signal
 import socket
 import subprocess
@@ -7,6 +8,7 @@ import sys
 from contextlib import contextmanager
 
 import pytest
+from support.urls import url as url
 from support.variants import usually
 
 pytestmark = [pytest.mark.slow, pytest.mark.full_exit]
@@ -50,7 +52,10 @@ try:
     if way.startswith("await"):
         asyncio.run(main())
     connection = connect(machine, where, timeout_s=1000)
-    connection.serve() if way == "serve" else connection.execute(call)
+    if way in ("serve", "fill"):
+        connection.serve()
+    if way != "serve":
+        connection.execute(call)
 except KeyboardInterrupt:
     sys.exit(130)
 """
@@ -88,16 +93,19 @@ CALLERS = [f"{kind}:{way}" for kind in ("typed", "custom") for way in WAYS]
 )
 def test_ctrl_c_ends_the_wait_for_a_log_that_never_answers(python, log, caller):
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = f"{log}://127.0.0.1:{silent.getsockname()[1]}/shop?timeout_s=1000"
-        with interrupted_afterwards(*python, *caller.split(":"), url):
+        where = f"{log}://127.0.0.1:{silent.getsockname()[1]}/shop?timeout_s=1000"
+        with interrupted_afterwards(*python, *caller.split(":"), where):
             peer, _ = silent.accept()
         peer.close()
 
 
 @pytest.mark.parametrize("kind", usually(["custom", "trial"], "custom"))  # the loader's trial run
 @pytest.mark.parametrize("way", usually(WAYS, "await serve"))
-def test_ctrl_c_ends_the_wait_for_a_load(python, tmp_path, way, kind):
-    subprocess.run([*python, "custom", "fill", tmp_path / "data"], check=True)
+def test_ctrl_c_ends_the_wait_for_a_load(python, tmp_path, url, monkeypatch, way, kind):
+    # A client loads the state only on a shared log, where it runs a node of its own.
+    where = url if "call" in way else tmp_path / "data"
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))
+    subprocess.run([*python, "custom", "fill", where], check=True)
 
-    with interrupted_afterwards(*python, kind, way, tmp_path / "data") as process:
+    with interrupted_afterwards(*python, kind, way, where) as process:
         assert process.stdout.readline() == "loading\n"

@@ -155,6 +155,7 @@ def test_time_moves_while_another_connection_runs_the_node(data):
 @pytest.mark.slow
 def test_the_real_directory_keeps_its_data_and_its_time(data):
     with connect(Diary, data) as diary:
+        diary.serve()
         diary.execute(Diary.note, "real")
         before = diary.query(Diary.read)
         with sandbox(diary) as clock:
@@ -162,6 +163,7 @@ def test_the_real_directory_keeps_its_data_and_its_time(data):
             clock.advance(5 * DAY)
         with pytest.raises(RuntimeError, match="the sandbox has ended"):
             clock.advance(DAY)
+        diary.serve()
 
         assert diary.query(Diary.read)[:1] == before
         assert diary.query(Diary.time) <= datetime.now(UTC)
@@ -200,8 +202,7 @@ def test_a_forked_process_is_refused(data):
     [
         ("127.0.0.1:1", {}, "observed addresses"),
         ("postgresql://127.0.0.1:1/shop", {}, "observed a shared log"),
-        ("./data", {"readonly": True}, "without readonly=True or host=False"),
-        ("./data", {"host": False}, "without readonly=True or host=False"),
+        ("./data", {"readonly": True}, "without readonly=True"),
     ],
 )
 def test_a_connection_that_cannot_run_the_node_of_a_directory_is_refused(

@@ -44,6 +44,7 @@ class Counter(Machine):
 GEVENT = """
 import asyncio, gevent
 counters = [connect(Counter, name) for name in ("one/", "two/")]
+gevent.joinall([gevent.spawn(one.serve) for one in counters], raise_error=True)
 calls = [gevent.spawn(one.execute, Counter.add) for one in counters * 3]
 print(sorted(call.get() for call in calls), counters[0].query(Counter.total))
 asyncio.run(asyncio.sleep(0.001))
@@ -52,6 +53,7 @@ PATCH = "\nfrom gevent import monkey; monkey.patch_all(ssl=False)\n"
 RAW_FORK = """
 import ctypes, os, time
 counter = connect(Counter, "data/")
+counter.serve()
 counter.execute(Counter.add)
 time.sleep(0.1)  # until no other thread waits for the interpreter
 if not (child := ctypes.PyDLL(None).fork()):  # as uWSGI does: no hook of Python runs
@@ -64,6 +66,7 @@ print(counter.execute(Counter.add))
 GEVENT_FORK = """
 import os, time
 counter = connect(Counter, "data/")
+counter.serve()
 counter.execute(Counter.tick)
 if not (child := os.fork()):
     time.sleep(0.3)  # its copies of the greenlets may run
@@ -72,6 +75,7 @@ for _ in range(20):
     counter.execute(Counter.add)
 os.waitpid(child, 0)
 counter.close()
+counter.serve()
 print(counter.query(Counter.total))
 """
 GEVENT_FORK_IN_A_COMMAND = """
@@ -92,7 +96,7 @@ class Echo:
     def save(self, path): path.write_text("")
     def load(self, path): pass
 
-with connect(Echo, "data/") as echo:
+with connect(Echo, "data/").serve() as echo:
     has_begun.clear()
     call = gevent.spawn(echo.execute, b"once")
     has_begun.wait()
@@ -106,6 +110,7 @@ GEVENT_FORK_BEFORE_A_WRITE = """
 import os, time, gevent
 from dengine_sm.log._embedded import writer
 counter, children = connect(Counter, "data/"), []
+counter.serve()
 counter.execute(Counter.add)
 writer._BRIEF_S, parent, pwrite, encode = 60, os.getpid(), os.pwrite, writer.encode
 os.pwrite = lambda *args: pwrite(*args) if os.getpid() == parent else os.write(1, b"the child ")
@@ -131,9 +136,10 @@ from dengine_sm.config import ServerSection, StateMachineSection
 on_sqlite = StateMachineSection(storage="sqlite")
 counter = connect(Counter, NodeConfig(state_machine=on_sqlite, server=ServerSection(enabled=False)))
 atexit.register(lambda: print(counter.execute(Counter.add), counter.close()))
+atexit.register(counter.serve)  # the last handler runs first
 """
 WATCH_LEFT_OPEN = """
-with connect(Counter, "data/"), connect(Counter, "data/") as standby:
+with connect(Counter, "data/"), connect(Counter, "data/").serve() as standby:
     totals = standby.watch(Counter.total)
     print(next(totals))
 """
@@ -190,7 +196,7 @@ def test_a_cell_that_runs_again_has_its_edits(tmp_path):
     with ExitStack() as stack:
         for cell in (COUNTER, COUNTER.replace(*field), COUNTER.replace("+= 1", "+= 100")):
             exec(cell, names)
-            counter = stack.enter_context(connect(names["Counter"], tmp_path))
+            counter = stack.enter_context(connect(names["Counter"], tmp_path).serve())
             counts.append(counter.execute(names["Counter"].add))
 
     assert counts == [1, 2, 102]
@@ -202,7 +208,7 @@ async def test_a_call_runs_in_its_callers_decimal_context(tmp_path):
     async with node_of(SITE, tmp_path) as node:
         with decimal.localcontext(prec=2):
             await node.execute(SITE.do, third)
-    with connect(SITE, tmp_path) as primary, connect(SITE, tmp_path) as standby:
+    with connect(SITE, tmp_path).serve() as primary, connect(SITE, tmp_path).serve() as standby:
         for digits, connection in enumerate([primary, standby, standby.once("key")], 3):
             with decimal.localcontext(prec=digits, rounding=decimal.ROUND_DOWN):
                 connection.execute(SITE.do, third)
@@ -252,7 +258,7 @@ def test_no_write_is_acknowledged_into_a_replaced_directory(tmp_path, part):
         (data / part).rename(tmp_path / "old")
         (tmp_path / "copy").rename(data / part)
 
-    with connect(SITE, data) as service:
+    with connect(SITE, data).serve() as service:
         service.execute(SITE.do, ADD)
         shutil.copytree(data / part, tmp_path / "copy", ignore=shutil.ignore_patterns(".connect"))
         service._dispatcher().run(replace())  # in the node's thread, so that it sees no gap
@@ -268,7 +274,7 @@ def test_no_write_is_acknowledged_into_a_replaced_directory(tmp_path, part):
 
 
 def test_no_write_is_acknowledged_into_files_that_were_overwritten(tmp_path):
-    with connect(SITE, data := tmp_path / "data") as service:
+    with connect(SITE, data := tmp_path / "data").serve() as service:
         service.execute(SITE.do, ADD)
         shutil.copytree(data / "log", tmp_path / "copy")
         service.execute(SITE.do, ADD)
@@ -286,7 +292,7 @@ def test_no_write_is_acknowledged_into_files_that_were_overwritten(tmp_path):
 
 
 def test_a_directory_that_is_gone_is_not_begun_anew(tmp_path):
-    with connect(SITE, tmp_path / "data") as service:
+    with connect(SITE, tmp_path / "data").serve() as service:
         service.execute(SITE.do, ADD)
         (tmp_path / "data").rename(tmp_path / "moved")
 
@@ -310,7 +316,7 @@ def test_short_runs_take_snapshots(tmp_path):
     )
 
     for _ in range(2):
-        with connect(SITE, config) as script:
+        with connect(SITE, config).serve() as script:
             script.execute(SITE.do, "self.owner = User(os.urandom(8192).hex())")
 
     assert any((tmp_path / "snapshots").iterdir())

@@ -170,7 +170,7 @@ def primary(directory, output):
     )
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
-    with connect(Stall, Path(directory), host=True):
+    with connect(Stall, Path(directory)).serve():
         print("ready", flush=True)
         sys.stdin.read()
 
@@ -188,7 +188,7 @@ def other_primary(directory, output):
 @pytest.mark.slow
 def test_one_trace_spans_a_request_another_process_and_a_task(tmp_path, start_tracing):
     output = tmp_path / "spans"
-    with other_primary(tmp_path / "d", output), connect(Stall, tmp_path / "d", host=False) as stall:
+    with other_primary(tmp_path / "d", output), connect(Stall, tmp_path / "d") as stall:
         finished = start_tracing()
         with tracer().start_as_current_span("request"):
             stall.execute(Stall.sell, SECRET)
@@ -205,10 +205,10 @@ def test_a_retry_after_a_restart_stays_in_the_trace(tmp_path, start_tracing, mon
     # The span ends before the failure is committed, so the close has to wait for that.
     monkeypatch.setattr("dengine_sm.application._tasks.scheduler._FINISH_S", 120)
     finished = start_tracing()
-    with connect(Stall, tmp_path) as stall, tracer().start_as_current_span("request"):
+    with connect(Stall, tmp_path).serve() as stall, tracer().start_as_current_span("request"):
         stall.execute(Stall.sell, SECRET, 1)
         until(lambda: lineages(finished(), "process mail_buyer"))
-    with connect(Stall, tmp_path, host=True) as stall:
+    with connect(Stall, tmp_path).serve() as stall:
         until(lambda: stall.query(Stall.backlog) == (0, 0))
     assert lineages(finished(), "smtp") == [SALE] * 2
     attempts = [one["attributes"] for one in finished() if one["name"] == "process mail_buyer"]
@@ -218,7 +218,7 @@ def test_a_retry_after_a_restart_stays_in_the_trace(tmp_path, start_tracing, mon
 
 
 def test_errors_are_recorded_without_their_text(tmp_path, start_tracing):
-    with connect(Stall, tmp_path) as stall:
+    with connect(Stall, tmp_path).serve() as stall:
         finished = start_tracing()
         with pytest.raises(SoldOut):
             stall.execute(Stall.refuse, SECRET)
@@ -239,7 +239,7 @@ def test_errors_are_recorded_without_their_text(tmp_path, start_tracing):
 
 
 def test_the_context_changes_no_result(tmp_path, start_tracing):
-    with connect(Stall, tmp_path) as stall:
+    with connect(Stall, tmp_path).serve() as stall:
         first = stall.once("key").execute(Stall.sell, "a")
         finished = start_tracing()
         with decimal.localcontext(prec=3), tracer().start_as_current_span("request"):
@@ -251,7 +251,7 @@ def test_the_context_changes_no_result(tmp_path, start_tracing):
 @pytest.mark.parametrize(("options", "stored"), [({}, 1), ({"sampler": ALWAYS_OFF}, 0)])
 def test_only_a_sampled_context_is_stored(tmp_path, start_tracing, options, stored):
     start_tracing(**options)
-    with connect(Stall, tmp_path) as stall:
+    with connect(Stall, tmp_path).serve() as stall:
         with tracer().start_as_current_span("request") as span:
             id = stall.execute(Stall.sell, "a", 99)
         assert stall.query(Stall.backlog) == (1, stored)
@@ -310,7 +310,7 @@ async def test_every_interface_of_a_server(tmp_path, start_tracing):
 
 @pytest.mark.slow
 def test_every_worker_serves_the_same_totals(tmp_path):
-    with connect(Stall, tmp_path) as first, connect(Stall, tmp_path) as second:
+    with connect(Stall, tmp_path).serve() as first, connect(Stall, tmp_path).serve() as second:
         for stall in first, second:
             stall.execute(Stall.sell, "a")
             stall.query(Stall.share, 1)
@@ -338,7 +338,10 @@ def test_every_worker_serves_the_same_totals(tmp_path):
 def test_traces_and_metrics_on_a_url(postgres_dsn, tmp_path, monkeypatch, start_tracing):  # noqa: F811
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path))
     finished = start_tracing()
-    with connect(Stall, postgres_dsn) as first, connect(Stall, postgres_dsn) as second:
+    with (
+        connect(Stall, postgres_dsn).serve() as first,
+        connect(Stall, postgres_dsn).serve() as second,
+    ):
         with tracer().start_as_current_span("request"):
             second.execute(Stall.sell, "a")
         assert second.query(Stall.share, 1) == 1
@@ -352,16 +355,16 @@ def test_a_collector_opens_nothing_until_it_is_scraped(tmp_path):
     stall, registry = connect(Stall, tmp_path / "d"), CollectorRegistry(auto_describe=True)
     registry.register(stall.collector())
     assert not (tmp_path / "d").exists()
-    with stall:
+    with stall.serve():
         stall.query(Stall.share, 1)
         labels = {"kind": "query", "name": "share", "outcome": "ok"}
         assert registry.get_sample_value("dengine_sm_calls_total", labels) == 1
 
 
 def test_a_scrape_without_a_node_says_so(tmp_path):
-    with connect(Stall, tmp_path):
+    with connect(Stall, tmp_path).serve():
         pass
-    stall = connect(Stall, tmp_path, host=False, timeout_s=0.05)
+    stall = connect(Stall, tmp_path, timeout_s=0.05)
     try:
         assert samples(stall.metrics()) == {("dengine_sm_up",): 0}
         with pytest.raises(ClientError, match="no result within"):
@@ -380,7 +383,7 @@ def test_nothing_imports_opentelemetry(tmp_path):
         class Empty(Machine):
             @command
             def run(self) -> None: ...
-        with connect(Empty, {str(tmp_path)!r}) as empty:
+        with connect(Empty, {str(tmp_path)!r}).serve() as empty:
             empty.execute(Empty.run), empty.metrics()
         assert "opentelemetry" not in sys.modules"""
     subprocess.run([sys.executable, "-c", program], check=True)

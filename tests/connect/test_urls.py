@@ -16,12 +16,14 @@ from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
 from support.urls import Counter
 from support.urls import on as on
+from support.urls import service_on as service_on
 from support.urls import url as url
 
 from dengine_sm import (
     CommitLogError,
     ConfigError,
     DataLossError,
+    DEngineError,
     LogId,
     Machine,
     NodeConfig,
@@ -47,9 +49,9 @@ def core(connection):
 
 
 @pytest.mark.slow
-def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
+def test_hosts_and_workers_share_a_url_and_need_no_disk(service_on, tmp_path, caplog):
     caplog.set_level(logging.DEBUG, "dengine_sm")
-    workers = [on("a"), on("a"), on("b"), on("b")]
+    workers = [service_on("a"), service_on("a"), service_on("b"), service_on("b")]
     assert [one.execute(Counter.add) for one in workers] == [1, 2, 3, 4]
     assert len(list(tmp_path.glob("[ab]/*/cache-*"))) == 2
     assert {one.stat().st_mode & 0o777 for one in tmp_path.glob("[ab]/*")} == {0o700}
@@ -57,6 +59,7 @@ def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
         one.close()
     assert not any("hunter2" in str(path) for path in tmp_path.rglob("*"))
     shutil.rmtree(tmp_path / "a")
+    workers[0].serve()
     assert workers[0].execute(Counter.add) == 5
     assert (tmp_path / "a" / f"dengine-sm-{os.geteuid()}").stat().st_mode & 0o777 == 0o700
     assert caplog.text.count("is a new, empty log") == 1
@@ -64,23 +67,23 @@ def test_hosts_and_workers_share_a_url_and_need_no_disk(on, tmp_path, caplog):
 
 
 @pytest.mark.slow
-def test_a_cache_may_vanish_while_it_is_in_use(on, tmp_path):
-    workers = [on("a", history=HistorySection("30d")), on("a")]
+def test_a_cache_may_vanish_while_it_is_in_use(on, service_on, tmp_path):
+    workers = [service_on("a", history=HistorySection("30d")), service_on("a")]
     for count in (1, 3, 5):
         assert [one.execute(Counter.add) for one in workers] == [count, count + 1]
         shutil.rmtree(tmp_path / "a", ignore_errors=True)
         assert [one.query(Counter.read) for one in workers] == [count + 1] * 2
         until(lambda: list(tmp_path.glob("a/*/cache-*/.connect/peers")))
-    with on("b") as other:
+    with on("b").serve() as other:
         assert core(other).log.retention.max_age_s == 30 * 86_400
 
 
 @pytest.mark.slow
-def test_a_primary_worker_whose_cache_was_deleted_leaves_that_of_the_next_alone(on, url):
-    (first := on("a")).execute(Counter.add)
+def test_a_primary_worker_whose_cache_was_deleted_leaves_that_of_the_next_alone(service_on, url):
+    (first := service_on("a")).execute(Counter.add)
     directory = core(first).directory
     delete_at_once(directory.path)
-    assert on("a").execute(Counter.add) == 2
+    assert service_on("a").execute(Counter.add) == 2
     with pytest.raises(StorageError, match="was deleted while the node ran"):
         directory.note_reached(LogId(1, 1))
     assert not directory.state.exists()
@@ -89,7 +92,9 @@ def test_a_primary_worker_whose_cache_was_deleted_leaves_that_of_the_next_alone(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["open", "fetch_snapshot", "name_format"])
-def test_a_cache_that_vanishes_during_a_start_fails_no_call(on, tmp_path, monkeypatch, step):
+def test_a_cache_that_vanishes_during_a_start_fails_no_call(
+    service_on, tmp_path, monkeypatch, step
+):
     method = getattr(SharedLog, step)
 
     async def delete_after(*arguments, **options):
@@ -100,18 +105,18 @@ def test_a_cache_that_vanishes_during_a_start_fails_no_call(on, tmp_path, monkey
 
     monkeypatch.setattr(SharedLog, step, delete_after)
 
-    assert on("a").execute(Counter.add) == 1
+    assert service_on("a").execute(Counter.add) == 1
 
 
 @pytest.mark.slow
-def test_a_cache_that_keeps_failing_is_reported(on, monkeypatch):
+def test_a_cache_that_keeps_failing_is_reported(service_on, monkeypatch):
     async def fail(*_, **__):
         raise OSError("the disk is broken")
 
     monkeypatch.setattr(SharedLog, "open", fail)
 
     with pytest.raises(OSError, match="the disk is broken"):
-        on("a").execute(Counter.add)
+        service_on("a").execute(Counter.add)
 
 
 @pytest.mark.slow
@@ -119,30 +124,31 @@ def test_another_application_on_the_same_host_learns_the_remedy(on, url):
     class Other(Machine):
         count: int = 0
 
-    on("a").open()
+    on("a").serve()
 
-    with pytest.raises(ConfigError, match="a log of its own"), connect(Other, url):
+    with pytest.raises(ConfigError, match="a log of its own"), connect(Other, url).serve():
         pass
 
 
 @pytest.mark.slow
-def test_creating_a_log_can_be_forbidden(on, url, tmp_path):
-    for options in ({"create": False}, {"host": False}):
-        with pytest.raises(CommitLogError, match="does not exist, and creating a log is forbid"):
-            on("a", **options).open()
+def test_creating_a_log_can_be_forbidden(on, service_on, url, tmp_path):
+    with pytest.raises(CommitLogError, match="does not exist, and creating a log is forbid"):
+        on("a", create=False).serve()
+    with pytest.raises(DEngineError, match=r"serve\(\)"):
+        on("a").open()
     assert not (tmp_path / "log.db").exists()
-    on("b").execute(Counter.add)
-    assert on("c", create=False).query(Counter.read) == 1
-    assert on("d", host=False).execute(Counter.add) == 2
+    service_on("b").execute(Counter.add)
+    assert service_on("c", create=False).query(Counter.read) == 1
+    assert on("d").execute(Counter.add) == 2
     with (
         pytest.raises(DataLossError, match="holds no data"),
-        connect(Counter, tmp_path / "empty", create=False),
+        connect(Counter, tmp_path / "empty", create=False).serve(),
     ):
         pass
 
 
 def test_a_log_that_vanishes_during_a_start_is_not_created_again(on, tmp_path, monkeypatch):
-    with on("a") as first:
+    with on("a").serve() as first:
         first.execute(Counter.add)
     find = SharedLog.find_identity
 
@@ -153,27 +159,29 @@ def test_a_log_that_vanishes_during_a_start_is_not_created_again(on, tmp_path, m
 
     monkeypatch.setattr(SharedLog, "find_identity", find_and_delete)
     with pytest.raises(CommitLogError, match="is missing"):
-        on("b", create=False).open()
+        on("b", create=False).serve()
     assert not (tmp_path / "log.db").exists()
 
 
 @pytest.mark.slow
-def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, tmp_path, caplog):
-    with on("a") as first:
+def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, service_on, tmp_path, caplog):
+    with on("a").serve() as first:
         first.execute(Counter.add)
     delete_log(tmp_path)
-    assert on("a").query(Counter.read) == 0
+    assert service_on("a").query(Counter.read) == 0
     [kept] = tmp_path.glob("a/*/cache-*-old-*")
     assert (kept / "STATE").exists() and str(kept) in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_running_process_begins_no_other_log_without_its_cache(on, tmp_path, is_replaced):
-    (running := on("a")).execute(Counter.add)
+def test_a_running_process_begins_no_other_log_without_its_cache(
+    on, service_on, tmp_path, is_replaced
+):
+    (running := service_on("a")).execute(Counter.add)
     delete_log(tmp_path)
     if is_replaced:
-        on("b").open()
+        on("b").serve()
     delete_at_once(tmp_path / "a")
     until_stepped(running, lambda: worker_state(running).own.failure)
     with pytest.raises(DataLossError, match="deleted or replaced"):
@@ -190,7 +198,7 @@ def copy_log(source, target):
 @pytest.mark.parametrize("how", ["replaced", "restored", "restored and written"])
 def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp_path, how):
     log, reader = tmp_path / "log.db", on("report", readonly=True)
-    with on("a") as service:
+    with on("a").serve() as service:
         service.execute(Counter.add)
         copy_log(log, tmp_path / "older.db")
         assert service.execute(Counter.add) == reader.query(Counter.read) == 2
@@ -203,7 +211,7 @@ def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp
     else:
         copy_log(tmp_path / "older.db", log)
     if how != "restored":
-        with on("b") as service:
+        with on("b").serve() as service:
             for _ in range(10):
                 service.execute(Counter.add)
     for _ in range(2):
@@ -211,7 +219,7 @@ def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp
             reader.query(Counter.read)
     if how == "restored":
         with pytest.raises(DataLossError, match=f"data directory, {tmp_path}/a/.*/cache-"):
-            on("a").open()
+            on("a").serve()
     copy_log(tmp_path / "whole.db", log)
     assert reader.query(Counter.read) == 2
 
@@ -219,34 +227,36 @@ def test_a_read_only_connection_follows_no_log_that_has_lost_what_it_saw(on, tmp
 @pytest.mark.slow
 @pytest.mark.usefixtures("prompt_departures")
 def test_the_log_remembers_the_retention_for_hosts_without_one(on):
-    with on("a", history=HistorySection("30d")) as service:
+    with on("a", history=HistorySection("30d")).serve() as service:
         service.execute(Counter.add)
         until(lambda: core(service).log.retention.set_ns)
     for host in "bcde":  # each begins at the snapshot of the one before
-        with on(host) as script:
-            script.execute(Counter.add)
-            script._opener.dispatcher().run(core(script).snapshotter.take(), None)
-    with on("f") as last:
+        with on(host).serve() as worker:
+            worker.execute(Counter.add)
+            worker._opener.dispatcher().run(core(worker).snapshotter.take(), None)
+    with on("f").serve() as last:
         assert len(core(last).log._follower.published) >= 4
-    with on("g", history=HistorySection("1h"), host=True) as shorter:
+    with on("g", history=HistorySection("1h")).serve() as shorter:
         until(lambda: core(shorter).log.retention.max_age_s == 3600)
 
 
 @pytest.mark.slow
 def test_a_retention_that_a_full_store_has_refused_is_stored_by_the_next_primary_worker(on, url):
-    with on("a", history=HistorySection("30d"), host=True) as service:
+    with on("a", history=HistorySection("30d")).serve() as service:
         until(lambda: core(service).log.retention.set_ns)
     resolve(url).store_history(HistorySection("1h"))  # as a waiting worker does
 
-    with on("a", history=HistorySection("1h")) as successor:
+    with on("a", history=HistorySection("1h")).serve() as successor:
         until(lambda: core(successor).log.retention.max_age_s == 3600)
 
 
 @pytest.mark.slow
-def test_a_script_that_only_reads_gives_up_no_history_in_a_full_store(on):
-    with on("a", history=HistorySection("1h")) as script:
-        assert worker_state(script).new_retention() is None
+def test_a_client_gives_up_no_history_in_a_full_store(on):
+    with on("b").serve(), on("a", history=HistorySection("1h")) as script:
         script.execute(Counter.add)
+        assert worker_state(script).new_retention() is None
+
+        script.serve()
         assert worker_state(script).new_retention() == HistorySection("1h")
 
 
@@ -257,7 +267,7 @@ def test_unused_caches_are_deleted_and_nothing_else(on, url):
         (root / name).mkdir()
     for name in names[::2]:
         os.utime(root / name, (long_ago, long_ago))
-    on("a").open()
+    on("a").serve()
     assert [(root / name).exists() for name in names] == [False, True, True]
 
 

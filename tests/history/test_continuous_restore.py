@@ -67,7 +67,7 @@ def written(tmp_path_factory):
     root = tmp_path_factory.mktemp("written")
     data, backup, positions, times = root / "data", root / "backup", {}, {}
     backup.mkdir()
-    with connect(Journal, data, backup=backup, history=ALL) as journal:
+    with connect(Journal, data, backup=backup, history=ALL).serve() as journal:
         for letter in "abcd":
             positions[letter], times[letter] = append(journal, data, letter), datetime.now(UTC)
             if letter in "bc":
@@ -94,7 +94,7 @@ def test_a_restore_has_the_state_and_its_history(backup, at, tmp_path):
     assert [lines_in(data, at=at[letter]) for letter in "abc"] == ["a", "ab", "abc"]
     assert len(os.listdir(data / "snapshots")) == len(objects(backup, "snapshots"))
     assert cli("history", "--target", data).stdout == cli("history", "--target", backup).stdout
-    with connect(Journal, data) as trial:
+    with connect(Journal, data).serve() as trial:
         assert trial.execute(Journal.append, "e") == 5
     assert files_in(backup) == before
 
@@ -210,7 +210,7 @@ def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
     before = files_in(backup)
     restore(backup, data := tmp_path / "data", "--until", at["b"], "--take-over")
     with (
-        connect(Journal, data, backup=backup, history=ALL) as journal,
+        connect(Journal, data, backup=backup, history=ALL).serve() as journal,
         connect(Journal, backup, readonly=True) as reader,
     ):
         append(journal, data, "x")
@@ -225,7 +225,7 @@ def test_going_back_opens_a_branch_and_keeps_the_old_one(backup, at, tmp_path):
     assert before.items() <= files_in(backup).items()
     cli("verify", "--target", backup)
 
-    with connect(Journal, tmp_path / "old", backup=backup, history=ALL) as journal:
+    with connect(Journal, tmp_path / "old", backup=backup, history=ALL).serve() as journal:
         append(journal, tmp_path / "old", "y")
     assert lines_in(backup) == "abcdy"
 
@@ -236,11 +236,14 @@ def test_a_rehearsal_never_takes_the_backup_over(backup, at, option, tmp_path):
     data, before = tmp_path / "data", files_in(backup)
     assert "--take-over" in restore(backup, data, *options).stdout
 
-    with pytest.raises(ConfigError, match="--take-over"), connect(Journal, data, backup=backup):
+    with (
+        pytest.raises(ConfigError, match="--take-over"),
+        connect(Journal, data, backup=backup).serve(),
+    ):
         pass
 
     (own := tmp_path / "own").mkdir()
-    with connect(Journal, data, backup=own) as journal:
+    with connect(Journal, data, backup=own).serve() as journal:
         journal.execute(Journal.append, "x")
     assert lines_in(own) == ("abx" if option == "--until" else "abcdx")
     assert files_in(backup) == before
@@ -248,23 +251,26 @@ def test_a_rehearsal_never_takes_the_backup_over(backup, at, option, tmp_path):
 
 def test_the_command_in_the_error_of_a_lost_disk_continues_the_backup(backup, tmp_path):
     data = tmp_path / "new disk"
-    with pytest.raises(DEngineError) as caught, connect(Journal, data, backup=backup):
+    with pytest.raises(DEngineError) as caught, connect(Journal, data, backup=backup).serve():
         pass
 
     cli(*shlex.split(re.search("run: dengine-sm (.*)", str(caught.value))[1]))
 
-    with connect(Journal, data, backup=backup) as journal:
+    with connect(Journal, data, backup=backup).serve() as journal:
         journal.execute(Journal.append, "e")
     assert lines_in(backup) == "abcde"
 
 
 def test_a_second_writer_overwrites_nothing(backup, tmp_path):
-    with connect(Journal, other := tmp_path / "other") as journal:
+    with connect(Journal, other := tmp_path / "other").serve() as journal:
         journal.execute(Journal.append, "z")
     before = files_in(backup)
 
     for data, cause in [(tmp_path / "empty", "restore"), (other, "another data directory")]:
-        with pytest.raises(DEngineError, match=cause), connect(Journal, data, backup=backup):
+        with (
+            pytest.raises(DEngineError, match=cause),
+            connect(Journal, data, backup=backup).serve(),
+        ):
             pass
 
     assert files_in(backup) == before
@@ -291,7 +297,7 @@ def test_a_killed_restore_leaves_nothing_that_starts(backup, at, letter, has_vol
     done = subprocess.run([sys.executable, "-c", _KILLED, *words], check=False)
 
     assert done.returncode == -signal.SIGKILL
-    with pytest.raises(DEngineError), connect(Journal, data):
+    with pytest.raises(DEngineError), connect(Journal, data).serve():
         pass
 
 

@@ -67,7 +67,7 @@ def test_what_is_no_moment_is_refused(given):
 
 @pytest.mark.slow
 def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
-    with connect(SITE, tmp_path) as live:
+    with connect(SITE, tmp_path).serve() as live:
         live.execute(SITE.do, "self.users[1] = User('ada')")
         position, then = status(tmp_path)["commit_index"], datetime.now(UTC)
         until(lambda: datetime.now(UTC) > then + timedelta(milliseconds=2))
@@ -87,7 +87,7 @@ def test_a_script_puts_lost_rows_back_from_the_past(tmp_path):
 @pytest.mark.slow
 def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path):
     data = tmp_path / "data"
-    with connect(SITE, data) as live:
+    with connect(SITE, data).serve() as live:
         for _ in range(3):
             live.execute(SITE.do, "pass")
             cli("snapshot", "--target", data)
@@ -114,7 +114,7 @@ def test_a_setting_that_cannot_apply_is_refused(tmp_path, options):
 @pytest.mark.slow
 def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
     data, new = tmp_path / "data", tmp_path / "new"
-    with connect(Inventory, config_of(data, storage="sqlite")) as shop:
+    with connect(Inventory, config_of(data, storage="sqlite")).serve() as shop:
         shop.execute(Inventory.add, "chair", 5)
         shop.execute(Inventory.reserve, "order", "chair", 2, timedelta(hours=1))
         position = status(data)["commit_index"]
@@ -128,12 +128,9 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
     cli("verify", "--target", new)
     cli("restore", data, "--target", new, code=4)
     cli("restore", data, "--target", data / "inside", code=3)
-    with (
-        pytest.raises(ConfigError, match="machine Inventory"),
-        closing(connect(SITE, new)) as wrong,
-    ):
-        wrong.execute(SITE.do, "pass")
-    with connect(Inventory, new) as shop:
+    with pytest.raises(ConfigError, match="machine Inventory"):
+        connect(SITE, new).serve()
+    with connect(Inventory, new).serve() as shop:
         assert shop.execute(Inventory.add, "chair") == 4
         assert status(new)["backend"].endswith("sqlite")
 
@@ -141,13 +138,13 @@ def test_a_restore_names_what_would_run_again_and_changes_nothing(tmp_path):
     assert "no timer '9'" in cli(*other, 9, code=3).output
     assert "no task or timer would run again" in cli(*other, 1).output
     assert "timers cancel" in cli("history", "--target", tmp_path / "other").output
-    with connect(Inventory, tmp_path / "other") as shop:
+    with connect(Inventory, tmp_path / "other").serve() as shop:
         assert shop.execute(Inventory.add, "chair") == 4
 
 
 @pytest.mark.slow
 def test_a_backup_has_no_time_and_so_no_past(tmp_path):
-    with connect(SITE, tmp_path / "data") as live:
+    with connect(SITE, tmp_path / "data").serve() as live:
         live.execute(SITE.do, "pass")
         cli("backup", tmp_path / "backup.tar", "--target", tmp_path / "data")
 
@@ -168,7 +165,7 @@ def test_a_restore_names_the_tasks_that_were_pending(tmp_path):
             def order(self) -> None:
                 after_commit(mail)
     """).App
-    with connect(app, tmp_path / "data") as live:
+    with connect(app, tmp_path / "data").serve() as live:
         live.execute(app.order)
     last = json.loads(
         cli("restore", tmp_path / "data", "--target", tmp_path / "all", "--json").stdout
@@ -219,11 +216,11 @@ def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_pa
         cli("snapshot", "--target", tmp_path)
         return sorted((tmp_path / "snapshots").iterdir())
 
-    with connect(SITE, tmp_path, history=HistorySection(max_age_s=DAY_S)) as live:
+    with connect(SITE, tmp_path, history=HistorySection(max_age_s=DAY_S)).serve() as live:
         for _ in range(4):
             snapshot(live)
     config = attrs.evolve(config_of(tmp_path), server=ServerSection(enabled=False))
-    with connect(SITE, config) as script:
+    with connect(SITE, config).serve() as script:
         paths = snapshot(script)
         assert (len(paths), status(tmp_path)["history"]["position"]) == (5, 0)
         for path in paths[:2]:
@@ -231,12 +228,12 @@ def test_retention_by_age_and_size_holds_for_every_process_of_a_directory(tmp_pa
         assert snapshot(script)[:4] == paths[1:]
         assert status(tmp_path)["history"]["position"] == int(paths[1].name[21:])
 
-        with connect(SITE, tmp_path, history=HistorySection(max_bytes=1_230_000)) as other:
+        with connect(SITE, tmp_path, history=HistorySection(max_bytes=1_230_000)).serve() as other:
             assert len(snapshot(other)) == 3
 
 
 def test_a_node_that_writes_little_takes_snapshots_so_that_old_history_goes(tmp_path):
-    with connect(SITE, tmp_path, history=HistorySection(max_age_s=DAY_S)) as live:
+    with connect(SITE, tmp_path, history=HistorySection(max_age_s=DAY_S)).serve() as live:
         live.execute(SITE.do, "pass")
         os.utime(tmp_path / "snapshots", (0, time.time() - DAY_S))
 

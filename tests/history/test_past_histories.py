@@ -77,7 +77,7 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
         return json.loads(cli("status", "--json", "--target", data).stdout)
 
     while len(states) < STEPS:
-        with connect(machine := CODES[code], config) as live:
+        with connect(machine := CODES[code], config).serve() as live:
             for _ in range(random.randrange(2, 4)):
                 key, age = random.randrange(5), random.randrange(99)
                 if (chance := random.random()) < 0.7:
@@ -101,11 +101,11 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
         with closing(sqlite3.connect(file)) as copy:
             assert dict(copy.execute("SELECT key, age FROM users") if position else ()) == expected
         cli("restore", config, "--until", position, "--target", new := tmp_path / str(position))
-        with connect(machine, new) as restored:
+        with connect(machine, new).serve() as restored:
             restored.execute(machine.do, "pass")
             assert restored.query(machine.show, SHOWN) == repr(sorted(expected.items()))
 
-    with connect(machine, config) as live:
+    with connect(machine, config).serve() as live:
         live.execute(machine.do, "pass")
         begins = json.loads(cli("purge", "--yes", "--json", "--target", data).stdout)["position"]
         assert status()["history"]["position"] == begins > max(states)

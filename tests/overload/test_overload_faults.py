@@ -81,7 +81,7 @@ async def test_no_shed_command_is_in_the_state(machine, is_shared, url, tmp_path
             patient = await stack.enter_async_context(
                 connect_async(machine, where, timeout_s=100).serve()
             )
-            worker = connect_async(machine, where, timeout_s=TIMEOUT_S, host=False)
+            worker = connect_async(machine, where, timeout_s=TIMEOUT_S)
             stack.push_async_callback(worker.close)
             socket = patient._opener.dispatcher().worker.directory.socket
             client = await stack.enter_async_context(Client(f"unix:{socket}", timeout_s=TIMEOUT_S))

@@ -36,7 +36,7 @@ def main(data_dir, backup):
         snapshot=SnapshotSection(min_log_bytes=4000),
         server=ServerSection(enabled=False),
     )
-    with connect(Journal, config, backup=backup, timeout_s=120) as journal:
+    with connect(Journal, config, backup=backup, timeout_s=120).serve() as journal:
         for line in sys.stdin:
             for word in line.split():
                 print(journal.execute(Journal.append, word), word, flush=True)

@@ -2,7 +2,7 @@
 
     with S3Server() as s3:
         s3.use(monkeypatch)  # or pass `s3.env` to a subprocess
-        connect(Shop, directory, backup=s3.url("shop"))
+        connect(Shop, directory, backup=s3.url("shop")).serve()
 
 Without the variables of `env`, a client would look for credentials on the network.
 """

@@ -63,6 +63,7 @@ def main() -> None:
     for line in sys.stdin:
         name, *args = json.loads(line)
         try:
+            tickets.serve()  # only now, so that the test decides when each worker starts
             if name == "fork":
                 if not (answer := os.fork()):
                     os.read(int(args[0]), 1)  # until the test closes the pipe

@@ -78,3 +78,15 @@ def on(url, tmp_path, monkeypatch):
             return made
 
         yield on
+
+
+@pytest.fixture
+def service_on(on):
+    """Connects from a computer of the given name, and serves."""
+
+    def service_on(computer, **options):
+        connection = on(computer, **options)
+        connection.serve()
+        return connection
+
+    return service_on

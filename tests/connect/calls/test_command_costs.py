@@ -7,22 +7,28 @@ import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
 from connect.custom_connections import data as data
-from connect.custom_connections import opened as opened
 from connect.election_clock import worker_state
 from support.polling import until
 from support.sums import Sum
 
+from dengine_sm import connect
 from dengine_sm._base import selector
 from dengine_sm._base.loop_thread import loop_for_user, run_in_new_loop
 from dengine_sm._connect.calls import command_socket
 from dengine_sm._simple import thread
 from dengine_sm.log._embedded import writer
 from dengine_sm.node._internal import core_of
+
+
+@pytest.fixture
+def new_worker(data):
+    with ExitStack() as stack:
+        yield lambda: stack.enter_context(connect(Sum, data).serve())
 
 
 def still_time(monkeypatch, module):
@@ -56,11 +62,11 @@ def test_a_loop_with_work_still_serves_its_sockets(monkeypatch, skips_polls, wal
 
 
 @pytest.mark.slow
-def test_a_command_wakes_the_event_loop_once(data, opened, monkeypatch):
+def test_a_command_wakes_the_event_loop_once(new_worker, monkeypatch):
     still_time(monkeypatch, selector)
     monkeypatch.setattr(thread, "_BRIEF_S", 60)
     monkeypatch.setattr(writer, "_BRIEF_S", math.inf)
-    one, polls, select = opened(Sum, data), [], selectors.DefaultSelector.select
+    one, polls, select = new_worker(), [], selectors.DefaultSelector.select
     monkeypatch.setattr(
         selectors.DefaultSelector, "select", lambda *args: polls.append(1) or select(*args)
     )
@@ -78,7 +84,7 @@ def test_a_command_wakes_the_event_loop_once(data, opened, monkeypatch):
     [(0.0002, 0, False), (0.0055, 0.005, False), (0.0055, 0, True), (0.02, 0.02, True)],
     ids=["fast disk", "fast disk, busy thread", "slow disk", "slow disk, busy thread"],
 )
-def test_a_wait_for_the_gil_is_no_slow_disk(data, opened, monkeypatch, wall_s, cpu_s, uses_worker):
+def test_a_wait_for_the_gil_is_no_slow_disk(new_worker, monkeypatch, wall_s, cpu_s, uses_worker):
     clock, threads = still_time(monkeypatch, writer), []
 
     def sync_data(fd):
@@ -86,7 +92,7 @@ def test_a_wait_for_the_gil_is_no_slow_disk(data, opened, monkeypatch, wall_s, c
         clock.wall_s, clock.cpu_s = clock.wall_s + wall_s, clock.cpu_s + cpu_s
 
     monkeypatch.setattr(writer, "sync_data", sync_data)
-    one = opened(Sum, data)
+    one = new_worker()
     for _ in range(5):
         one.execute(b"add 1")
 
@@ -94,8 +100,8 @@ def test_a_wait_for_the_gil_is_no_slow_disk(data, opened, monkeypatch, wall_s, c
 
 
 @pytest.mark.slow
-def test_the_commands_of_several_connections_share_a_sync(data, opened, monkeypatch):
-    first, *others = connections = [opened(Sum, data) for _ in range(4)]
+def test_the_commands_of_several_connections_share_a_sync(new_worker, monkeypatch):
+    first, *others = connections = [new_worker() for _ in range(4)]
     for one in connections:
         one.execute(b"add 0")
     sent, read, is_held = [], command_socket._read, threading.Event()

@@ -45,8 +45,8 @@ def test_the_field_is_false_by_default_and_is_pickled():
 @pytest.mark.parametrize(("machine", "call"), [(Sum, b"add 1"), (Counter, Counter.add)])
 def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_path, machine, call):
     with (
-        connect(machine, tmp_path, timeout_s=NEVER_S) as primary,
-        connect(machine, tmp_path, timeout_s=NEVER_S) as worker,
+        connect(machine, tmp_path, timeout_s=NEVER_S).serve() as primary,
+        connect(machine, tmp_path, timeout_s=NEVER_S).serve() as worker,
         pytest.MonkeyPatch.context() as patch,
     ):
         primary.execute(call), worker.execute(call)
@@ -64,7 +64,7 @@ def test_it_ends_a_call_whose_outcome_is_known_unless_an_attempt_was_lost(tmp_pa
 
 @pytest.mark.slow
 def test_a_command_that_is_too_large_is_refused_at_once(url):
-    with connect(Sum, url, timeout_s=NEVER_S) as primary:
+    with connect(Sum, url, timeout_s=NEVER_S).serve() as primary:
         limit = core_of(primary._dispatcher().worker.node).log.max_append_bytes
         with pytest.raises(ClientError, match=f"takes {limit}") as caught:
             primary.execute(bytes(limit + 1))
@@ -98,7 +98,7 @@ async def test_a_client_tries_its_other_servers(tmp_path):
 
 
 def test_a_storage_error_of_apply_is_not_replayed_again_and_again(tmp_path):
-    with connect(Brittle, tmp_path, timeout_s=NEVER_S) as primary:
+    with connect(Brittle, tmp_path, timeout_s=NEVER_S).serve() as primary:
         with pytest.raises(ClientError):
             primary.execute(b"storage")
         with pytest.raises(DEngineError, match="StorageError") as caught:
@@ -114,12 +114,15 @@ from dengine_sm import ClientError, CommitLogError, SimpleStateMachine, connect
 from dengine_sm.node._internal import core_of
 
 class Echo(SimpleStateMachine):
+    needs_serve = True  # for the process of 0.14.0
     def apply(self, command): return command
     def query(self, query): return query
     def save(self, path): path.touch()
     def load(self, path): pass
 
-with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
+with connect(Echo, sys.argv[1], timeout_s=3) as echo:
+    if not sys.argv[2:]:
+        echo.serve()
     state = echo._dispatcher().worker
     if node := state.node:
         (refusal := CommitLogError("the cause")).is_lasting = True
@@ -127,7 +130,7 @@ with connect(Echo, sys.argv[1], host=not sys.argv[2:], timeout_s=3) as echo:
         print(state.directory.socket, flush=True)
         sys.stdin.read()
     else:
-        for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3):
+        for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3).serve():
             try:
                 one.execute(b"a")
             except ClientError as error:

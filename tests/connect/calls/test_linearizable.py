@@ -89,7 +89,7 @@ def work(directory, data_dir, log, backend, name):
     )
     # One worker asks the primary worker, which must not show less than the others have seen.
     registers = connect(Registers, config, local_queries=[False, True, None, None][int(name[0])])
-    registers.open()
+    registers.serve()
     history, seen = os.open(f"{directory}/{name}.history", os.O_WRONLY | os.O_CREAT), {}
     for number in itertools.count():
         key = rng.randrange(2)

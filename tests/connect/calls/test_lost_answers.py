@@ -51,7 +51,7 @@ class Network:
 
 @pytest.fixture
 def primary(tmp_path):
-    with connect(SITE, tmp_path) as primary:
+    with connect(SITE, tmp_path).serve() as primary:
         yield primary
 
 
@@ -61,7 +61,7 @@ def pay_with_lost_answer(request, primary, tmp_path, monkeypatch, key):
     network = Network(monkeypatch)
 
     async def pay_async(meanwhile):
-        async with connect_async(SITE, tmp_path) as caller:
+        async with connect_async(SITE, tmp_path).serve() as caller:
             await caller.execute(SITE.pay)
             network.lose_on_socket(meanwhile)
             return await (caller.once(key) if key else caller).execute(SITE.pay)
@@ -71,13 +71,14 @@ def pay_with_lost_answer(request, primary, tmp_path, monkeypatch, key):
             return asyncio.run(pay_async(meanwhile))
         with ExitStack() as stack:
             if request.param == "connect":
-                caller, lose = connect(SITE, tmp_path), network.lose_on_socket
+                caller, lose = connect(SITE, tmp_path).serve(), network.lose_on_socket
             else:
                 caller, lose = (
                     BlockingClient(f"unix:{tmp_path}/.connect/node"),
                     network.lose_on_grpc,
                 )
-            stack.enter_context(caller).execute(SITE.pay)
+            caller = stack.enter_context(caller)
+            caller.execute(SITE.pay)
             lose(meanwhile)
             return (caller.once(key) if key else caller).execute(SITE.pay)
 

@@ -45,9 +45,11 @@ def expected(error):
 
 @pytest.mark.parametrize("options", [{}, {"local_queries": False}, {"readonly": True}])
 async def test_a_connection_fails_only_the_query(tmp_path, options):
-    async with connect_async(SITE, tmp_path) as primary:
+    async with connect_async(SITE, tmp_path).serve() as primary:
         await primary.execute(SITE.do, "pass")
         async with connect_async(SITE, tmp_path, **options) as caller:
+            if "readonly" not in options:
+                await caller.serve()
             for error in IN_A_THREAD:
                 with pytest.raises(expected(error)):
                     await caller.query(SITE.show, f"throw({error})")
@@ -72,7 +74,7 @@ async def test_a_node_fails_only_the_query(tmp_path):
 def test_only_a_signal_interrupts_the_calling_thread(tmp_path):
     before = signal.signal(signal.SIGUSR1, lambda _, frame: sys.exit(3))
     try:
-        with connect(SITE, tmp_path) as primary:
+        with connect(SITE, tmp_path).serve() as primary:
             primary.execute(SITE.do, "pass")
             for error in OWN:
                 with pytest.raises(CommandFailed):

@@ -1,6 +1,7 @@
 """Calls that a custom state machine makes to connections, from its own thread."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 from connect.custom_connections import data as data
@@ -32,7 +33,13 @@ def test_each_call_that_would_wait_for_the_machine_is_refused(where):
     async def watch():
         await anext(awaited.watch(b"total"))
 
-    with connect(machine, where) as own, connect(machine, where) as second:
+    with (
+        connect(machine, where).serve() as own,
+        connect(machine, where).serve() as second,
+        ExitStack() as stack,
+    ):
+        awaited.serve()
+        stack.callback(lambda: asyncio.run(awaited.close()))
         next(begun := own.watch(b"total"))
         own.execute(b"add 1")
         calls = [
@@ -55,10 +62,10 @@ def test_each_call_that_would_wait_for_the_machine_is_refused(where):
 
 def test_a_call_in_apply_stops_the_node_also_at_a_replay(where, caplog):
     def call():
-        with connect(machine, where) as second:
+        with connect(machine, where).serve() as second:
             second.query(b"total")
 
-    with connect(machine := calling("apply", call), where) as own:
+    with connect(machine := calling("apply", call), where).serve() as own:
         with pytest.raises(ClientError, match=REFUSAL):
             own.execute(b"add 1")
         with pytest.raises(ClientError, match=f"cannot start.*{REFUSAL}"):
@@ -72,26 +79,26 @@ def test_a_call_in_apply_through_the_node_of_a_client_fails_too(url):
     machine = calling("apply", lambda: client.query(b"total"))
 
     with (
-        connect(machine, url) as own,
-        connect(machine, url, host=False) as client,
+        connect(machine, url).serve() as own,
+        connect(machine, url) as client,
         pytest.raises(ClientError, match=f"Calling has raised ClientError.*{REFUSAL}"),
     ):
         own.execute(b"add 1")
 
 
 def test_a_call_in_save_does_not_hold_up_the_stop(data, caplog):
-    with connect(calling("save", lambda: own.query(b"total")), data) as own:
+    with connect(calling("save", lambda: own.query(b"total")), data).serve() as own:
         own.execute(b"add 1")
 
     assert "would wait for itself" in caplog.text
 
 
 def test_a_call_in_load_is_named_at_the_start(data, caplog):
-    with connect(Sum, data) as earlier:
+    with connect(Sum, data).serve() as earlier:
         earlier.execute(b"add 1")
     own = connect(calling("load", lambda: own.query(b"total")), data)
 
-    with own:
+    with own.serve():
         assert own.query(b"total") == b"1"  # from a replay
         assert "would wait for itself" in caplog.text
 
@@ -101,8 +108,8 @@ def test_a_call_in_the_loaders_trial_is_refused(data):
         def __init__(self):
             own.query(b"total")
 
-    with pytest.raises(DEngineError, match=REFUSAL), (own := connect(Calling, data)):
-        pass
+    with pytest.raises(DEngineError, match=REFUSAL):
+        (own := connect(Calling, data)).serve()
 
 
 def test_calls_that_do_not_wait_for_the_machine_work(data):
@@ -111,7 +118,7 @@ def test_calls_that_do_not_wait_for_the_machine_work(data):
         "apply", lambda: seen.append((other.query(b"total"), own.status()["backend"]))
     )
 
-    with connect(machine, data) as other, connect(machine, data / ".inner") as own:
+    with connect(machine, data).serve() as other, connect(machine, data / ".inner").serve() as own:
         own.execute(b"add 1")
 
     assert seen == [(b"0", "Calling")]

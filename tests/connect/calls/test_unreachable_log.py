@@ -24,7 +24,7 @@ CAUSE = "the connection was refused"
 @pytest.fixture
 def unplug(on, monkeypatch):
     """Calling it makes every call of the store fail, and returns what ends this."""
-    with on("elsewhere") as first:
+    with on("elsewhere").serve() as first:
         first.execute(Counter.add)
 
     store, is_out = sys.modules["lite_log"].Store, threading.Event()
@@ -44,9 +44,9 @@ def unplug(on, monkeypatch):
     is_out.clear()
 
 
-def has_opened(connection):
+def has_begun_to_serve(connection):
     with suppress(ClientError):  # its timeout is short
-        connection.open()
+        connection.serve()
         return True
 
 
@@ -60,7 +60,7 @@ def error_of(call, *arguments):
 def test_the_primary_worker_and_the_others_name_the_cause(on, unplug, tmp_path, has_started):
     workers = [on("a", timeout_s=0.3), on("a", timeout_s=0.3)]
     for one in workers * has_started:
-        until(partial(has_opened, one))
+        until(partial(has_begun_to_serve, one))
     plug_in = unplug()
     error_of(workers[0].execute, Counter.add)
     until(lambda: any(CAUSE in one.read_text() for one in tmp_path.glob("a/*/*/outage.tmp")))
@@ -79,15 +79,15 @@ def test_readers_scripts_and_awaited_calls_name_the_cause(on, url, unplug):
     awaited, plug_in = connect_async(Counter, url, timeout_s=1), unplug()
 
     assert CAUSE in error_of(on("a", readonly=True, timeout_s=1).query, Counter.read)
-    assert CAUSE in error_of(on("b", host=False, timeout_s=1).execute, Counter.add)
+    assert CAUSE in error_of(on("b", timeout_s=1).execute, Counter.add)
     assert CAUSE in error_of(asyncio.run, awaited.query(Counter.read))
     plug_in()
     asyncio.run(awaited.close())
 
 
 def test_the_status_shows_nodes_by_their_hosts(on):
-    on("a").execute(Counter.add)
-    (script := on("b", host=False)).execute(Counter.add)
+    on("a").serve()
+    (script := on("b")).execute(Counter.add)
 
     names = [one["node"] for one in script.status()["shared_log"]["nodes"]]
 

@@ -31,7 +31,10 @@ def idle_of(connection):
 @pytest.mark.parametrize("watcher", [0, 1], ids=["primary", "standby"])
 async def test_idle_watches_sleep_until_their_change_or_the_close(where, monkeypatch, watcher):
     woken, rerun = set(), _Watch.rerun
-    async with connect_async(Pages, where) as first, connect_async(Pages, where) as second:
+    async with (
+        connect_async(Pages, where).serve() as first,
+        connect_async(Pages, where).serve() as second,
+    ):
         for page in range(4):
             await first.execute(Pages.visit, page)
         one = [first, second][watcher]

@@ -32,7 +32,7 @@ NAMES = vars(sys.modules[SITE.__module__])
 PRIMARY = """
 import dengine_sm, sys, time
 from support.site import site
-with dengine_sm.connect(site(more="import threading"), sys.argv[1]):
+with dengine_sm.connect(site(more="import threading"), sys.argv[1]).serve():
     print()
     time.sleep(60)
 """
@@ -65,10 +65,10 @@ def is_local(connection):
 def test_a_query_runs_in_its_callers_thread_where_the_state_can_be_read(tmp_path, backend):
     config = config_of(tmp_path, backend)
     with (
-        connect(SITE, config) as primary,
-        connect(SITE, tmp_path) as other,
-        connect(SITE, tmp_path, local_queries=True) as forced,
-        connect(SITE, tmp_path, local_queries=False) as asking,
+        connect(SITE, config).serve() as primary,
+        connect(SITE, tmp_path).serve() as other,
+        connect(SITE, tmp_path, local_queries=True).serve() as forced,
+        connect(SITE, tmp_path, local_queries=False).serve() as asking,
     ):
         everyone = primary, other, forced, asking
         for number, writer in enumerate(everyone * 2, 1):
@@ -84,7 +84,7 @@ def test_a_query_has_its_callers_context_and_raises_what_a_server_would(tmp_path
     NAMES["user"] = user = contextvars.ContextVar("user")
     user.set("ann")
 
-    with connect(SITE, tmp_path), connect(SITE, tmp_path) as other:
+    with connect(SITE, tmp_path), connect(SITE, tmp_path).serve() as other:
         assert (
             show(
                 other,
@@ -102,7 +102,7 @@ def test_a_large_state_is_left_to_the_primary_worker(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "dengine_sm.application._hosted.connect.local_reads.READ_CACHE_BYTES", 100_000
     )
-    with connect(SITE, tmp_path) as primary, connect(SITE, tmp_path) as other:
+    with connect(SITE, tmp_path).serve() as primary, connect(SITE, tmp_path).serve() as other:
         totals = other.watch(SITE.show, "len(self.queue)")
         assert is_local(other) and next(totals) == "0"
 
@@ -127,7 +127,10 @@ def test_a_slow_command_or_query_delays_no_query(tmp_path, backend):
     NAMES["begun"], NAMES["released"] = begun, released = threading.Semaphore(0), threading.Event()
     slow = "begun.release(), released.wait()"
 
-    with connect(SITE, config_of(tmp_path, backend)) as primary, ThreadPoolExecutor() as pool:
+    with (
+        connect(SITE, config_of(tmp_path, backend)).serve() as primary,
+        ThreadPoolExecutor() as pool,
+    ):
         try:
             for call in (do, show):
                 pool.submit(call, primary, slow)
@@ -140,7 +143,7 @@ def test_a_slow_command_or_query_delays_no_query(tmp_path, backend):
 
 async def test_a_slow_query_leaves_the_event_loop_and_other_queries_alone(tmp_path):
     NAMES["released"] = threading.Event()
-    async with connect_async(SITE, tmp_path) as connection:
+    async with connect_async(SITE, tmp_path).serve() as connection:
         slow = [asyncio.create_task(show(connection, "released.wait()")) for _ in range(6)]
         await asyncio.sleep(0)
 
@@ -154,35 +157,26 @@ def test_a_process_that_only_queries_leaves_the_node_where_it_is(tmp_path, caplo
     mine = "@query\n    def mine(self) -> int:\n        return 7"
     edited = site(("exec(code", "self.queue.append(User('')); exec(code"), Site=mine)
 
-    with connect(SITE, tmp_path) as service, connect(edited, tmp_path) as script:
+    with connect(SITE, tmp_path).serve() as service, connect(edited, tmp_path) as script:
         assert script.query(edited.mine) == 7
         do(service, "assert not self.queue")
-        script.close()  # or it might get the node in place of the next one
         with connect(edited, tmp_path, local_queries=False) as asking:
             assert show(asking, "1") == show(asking, "1") == "1"
             do(service, "assert not self.queue")
+
+            asking.serve()
             assert asking.query(edited.mine) == 7
             do(service, "assert self.queue")
 
     assert caplog.text.count("the host runs this process's queries, and has other code") == 1
 
 
-@pytest.mark.slow
-@pytest.mark.every_python
-def test_a_primary_worker_that_has_only_queried_runs_no_command_of_other_code(tmp_path):
-    edited = site(("exec(code", "self.queue.append(User('')); exec(code"))
-    service = connect(SITE, tmp_path)  # made first, so that it does not count as newer
-
-    with connect(edited, tmp_path), service:
-        do(service, "assert not self.queue")
-
-
 def test_newer_code_that_does_not_fit_learns_so_at_its_start(tmp_path):
-    with connect(SITE, tmp_path) as service:
+    with connect(SITE, tmp_path).serve() as service:
         do(service, "self.users[1] = self.users[2] = User('ann')")
 
         with pytest.raises(SchemaError, match="an index cannot be built"):
-            connect(site(("table()", "table(unique=['name'])")), tmp_path).__enter__()
+            connect(site(("table()", "table(unique=['name'])")), tmp_path).serve()
 
 
 @pytest.mark.slow
@@ -191,7 +185,7 @@ def test_a_new_version_converts_only_the_rows_that_change_until_it_deploys(tmp_p
     new = site(more="converted = []" + version_2("converted.append(1) or User(old.name.upper())"))
     converted = sys.modules[new.__module__].converted
 
-    with connect(SITE, config_of(tmp_path, backend)) as old:
+    with connect(SITE, config_of(tmp_path, backend)).serve() as old:
         do(old, "for key in range(100): self.users[key] = User('ann')")
         with connect(new, tmp_path) as reader:
             for name in "abc":
@@ -199,24 +193,15 @@ def test_a_new_version_converts_only_the_rows_that_change_until_it_deploys(tmp_p
                 assert show(reader, "self.users[1].name") == repr(name.upper())
             assert len(converted) < 120
 
-            do(reader, "pass")
+            reader.serve()
             # The primary worker answers for older code.
             assert show(old, "self.users[1].name") == "'C'"
 
 
 @pytest.mark.slow
 @pytest.mark.every_python
-def test_a_result_that_only_newer_code_can_give_is_a_reason_to_take_over(tmp_path):
-    edited = site(("code: str) -> str", "code: str) -> list[str]"), ("repr(eval", "list(eval"))
-
-    with connect(SITE, tmp_path), connect(edited, tmp_path, local_queries=False) as worker:
-        assert show(worker, "'ab'") == ["a", "b"]
-
-
-@pytest.mark.slow
-@pytest.mark.every_python
 async def test_closing_finishes_the_queries_under_way(tmp_path):
-    async with connect_async(SITE, tmp_path) as connection:
+    async with connect_async(SITE, tmp_path).serve() as connection:
         slow = "threading.Event().wait(0.02)"
         queries = [asyncio.create_task(show(connection, slow)) for _ in range(20)]
         await asyncio.sleep(0)
@@ -227,11 +212,12 @@ async def test_closing_finishes_the_queries_under_way(tmp_path):
 @pytest.mark.slow
 @pytest.mark.every_python
 def test_a_signal_handler_may_close_the_primary_worker_during_a_query(tmp_path):
-    with connect(SITE, config_of(tmp_path, "sqlite")) as primary:
+    with connect(SITE, config_of(tmp_path, "sqlite")).serve() as primary:
         NAMES["handler"] = primary.close
 
         assert show(primary, "handler(), len(self.users)") == "(None, 0)"
-        do(primary, "pass")
+        with primary.serve():
+            do(primary, "pass")
 
 
 @pytest.mark.slow
@@ -239,7 +225,7 @@ def test_a_signal_handler_may_close_the_primary_worker_during_a_query(tmp_path):
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_a_child_shares_no_storage_that_was_open_at_the_fork(tmp_path, is_busy):
     NAMES["begun"], NAMES["released"] = begun, released = threading.Event(), threading.Event()
-    with connect(SITE, config_of(tmp_path, "sqlite")) as first:
+    with connect(SITE, config_of(tmp_path, "sqlite")).serve() as first:
         do(first, "pass")
 
     with python("-c", PRIMARY, str(tmp_path)) as process, ThreadPoolExecutor() as pool:
@@ -283,7 +269,7 @@ async def test_a_watch_runs_again_only_when_what_it_has_read_changes(tmp_path, d
                 assert (await waiting).count("ann") == count - 1 == len(runs) - 1
 
     if door == "connect":
-        async with connect_async(SITE, tmp_path) as connection:
+        async with connect_async(SITE, tmp_path).serve() as connection:
             await check(connection.execute, connection.watch(SITE.show, RUNS))
         return
     async with (
@@ -297,7 +283,10 @@ async def test_a_watch_runs_again_only_when_what_it_has_read_changes(tmp_path, d
 
 @pytest.mark.parametrize("code", ["len(self.users)", "[*self.users.range(5).keys()]", "self.now"])
 def test_a_watch_notices_new_rows_and_the_time(tmp_path, code):
-    with connect(SITE, tmp_path) as primary, closing(primary.watch(SITE.show, code)) as results:
+    with (
+        connect(SITE, tmp_path).serve() as primary,
+        closing(primary.watch(SITE.show, code)) as results,
+    ):
         first = next(results)
         time.sleep(0.002)
         do(primary, "self.users[7] = User('')")
@@ -357,7 +346,10 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_and_harms_nothing(
     tmp_path, backend, caplog
 ):
     total = "sum(self.users[key].age for key in range(5)), self.users.get(9)"
-    with connect(SITE, config_of(tmp_path, backend)) as primary, connect(SITE, tmp_path) as other:
+    with (
+        connect(SITE, config_of(tmp_path, backend)).serve() as primary,
+        connect(SITE, tmp_path).serve() as other,
+    ):
         do(primary, "for key in range(5): self.users[key] = User('')")
         readers = primary, other, connect(SITE, tmp_path, readonly=True)
         interrupted = 0
@@ -376,7 +368,7 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_and_harms_nothing(
 
 
 def test_an_interrupted_command_leaves_its_answer_to_nobody(tmp_path):
-    with connect(SITE, tmp_path), connect(SITE, tmp_path) as other, timeouts() as attempt:
+    with connect(SITE, tmp_path), connect(SITE, tmp_path).serve() as other, timeouts() as attempt:
         for _ in range(2):
             do(other, "pass")
 
@@ -389,9 +381,9 @@ def test_an_interrupted_command_leaves_its_answer_to_nobody(tmp_path):
 def test_a_command_outlasts_the_loss_of_its_session(tmp_path):
     config = config_of(tmp_path, max_sessions=1)
     with (
-        connect(SITE, config) as primary,
-        connect(SITE, config) as one,
-        connect(SITE, config) as two,
+        connect(SITE, config).serve() as primary,
+        connect(SITE, config).serve() as one,
+        connect(SITE, config).serve() as two,
     ):
         for caller in (one, one, two, two) * 2:
             do(caller, "self.queue.append(User(''))")
@@ -403,12 +395,12 @@ def test_a_command_outlasts_the_loss_of_its_session(tmp_path):
 @pytest.mark.every_python
 async def test_a_restored_directory_gives_no_session_to_two_callers(tmp_path):
     data, copy, sessions = tmp_path / "data", tmp_path / "copy", set()
-    with connect(SITE, data) as primary:
+    with connect(SITE, data).serve() as primary:
         do(primary, "pass")
     shutil.copytree(data, copy)
 
     for directory in (data, copy):
-        with connect(SITE, directory):
+        with connect(SITE, directory).serve():
             async with Client(f"unix:{directory}/.connect/node") as client:
                 sessions.add((await client.open_session()).session_id)
 
@@ -427,7 +419,7 @@ def test_a_stuck_command_times_out_as_unknown_and_many_callers_leak_no_socket(tm
             do(connection, "pass")
             return True
 
-    with connect(SITE, tmp_path) as primary, connect(SITE, tmp_path) as other:
+    with connect(SITE, tmp_path).serve() as primary, connect(SITE, tmp_path).serve() as other:
         with ThreadPoolExecutor(40) as pool:
             [*pool.map(do, [other] * 200, ["self.queue.append(User(''))"] * 200)]
         assert show(primary, "len(self.queue)") == "200"

@@ -73,11 +73,15 @@ class Cluster:
         )
 
     def __call__(self, name, storage="file", **options):
-        return self.stack.enter_context(connect(Notes, self.config(name, storage), **options))
+        return self._open(Notes, self.config(name, storage), **options)
 
     def by_url(self, machine=Notes, **options):
         url = f"etcd://{self.log.options['endpoints'][0]}{self.log.options['prefix']}"
-        return self.stack.enter_context(connect(machine, url, **options))
+        return self._open(machine, url, **options)
+
+    def _open(self, machine, where, readonly=False, **options):
+        connection = connect(machine, where, readonly=readonly, **options)
+        return self.stack.enter_context(connection if readonly else connection.serve())
 
 
 @pytest.fixture(scope="module")
@@ -285,7 +289,7 @@ def test_stale_queries_send_nothing_and_see_their_own_commands(cluster, monkeypa
 
 async def test_an_async_connection_sees_its_own_commands(cluster):
     await asyncio.to_thread(cluster, "a")
-    async with connect_async(Notes, cluster.config("a"), max_staleness_s=600) as notes:
+    async with connect_async(Notes, cluster.config("a"), max_staleness_s=600).serve() as notes:
         watch = notes.watch(Notes.count)
         for number in range(3):
             assert await notes.query(Notes.count) == await anext(watch) == number
@@ -327,7 +331,7 @@ def test_a_barrier_from_a_frozen_clock_does_not_count_after_the_thaw(cluster, mo
 def test_a_read_only_connection_creates_and_writes_nothing(cluster, monkeypatch):
     with pytest.raises(ConfigError, match="does not exist"):
         cluster("none", readonly=True)
-    with connect(Notes, cluster.config("a")) as service:
+    with connect(Notes, cluster.config("a")).serve() as service:
         service.execute(Notes.add)
         on_node(service, purge)
         service.execute(Notes.add)
@@ -421,8 +425,8 @@ def test_a_read_only_query_that_has_waited_gets_no_second_timeout(cluster, monke
 
 def test_a_directory_accepts_a_staleness_and_is_never_stale(tmp_path):
     with (
-        connect(Notes, tmp_path) as primary,
-        connect(Notes, tmp_path, max_staleness_s=600) as worker,
+        connect(Notes, tmp_path).serve() as primary,
+        connect(Notes, tmp_path, max_staleness_s=600).serve() as worker,
     ):
         for _ in range(2):
             assert primary.execute(Notes.add) == worker.query(Notes.count)

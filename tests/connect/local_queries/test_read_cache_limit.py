@@ -75,7 +75,7 @@ def logged(caplog):
 
 
 def test_the_log_and_the_status_warn_before_and_after_the_limit(where, caplog):
-    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+    with connect(Pages, where).serve() as primary, connect(Pages, where).serve() as worker:
         primary.execute(Pages.put, 1, 50_000)
         assert is_local(worker) and (logged(caplog), shown(primary)) == ([], [])
 
@@ -95,7 +95,7 @@ def test_the_log_and_the_status_warn_before_and_after_the_limit(where, caplog):
 
 
 def test_the_warning_ends_when_the_state_shrinks_or_the_worker_takes_over(where):
-    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+    with connect(Pages, where).serve() as primary, connect(Pages, where).serve() as worker:
         primary.execute(Pages.put, 1, 80_000)
         assert is_local(worker) and shown(primary)
         primary.execute(Pages.put, 1, 1)
@@ -109,15 +109,15 @@ def test_the_warning_ends_when_the_state_shrinks_or_the_worker_takes_over(where)
 
 
 def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
-    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+    with connect(Pages, where).serve() as primary, connect(Pages, where).serve() as worker:
         primary.once("first").execute(Pages.put, 1, 200_000)
         assert not is_local(worker)
         # One worker restarts while the other still runs, as in a rolling restart.
         worker.close()
-        with connect(Pages, where, backend="sqlite") as first:
+        with connect(Pages, where, backend="sqlite").serve() as first:
             first.execute(Pages.put, 2, 1)
             primary.close()
-            with connect(Pages, where, backend="sqlite") as second:
+            with connect(Pages, where, backend="sqlite").serve() as second:
                 second.execute(Pages.put, 3, 1)
 
                 assert is_local(first) and is_local(second)
@@ -127,7 +127,7 @@ def test_the_keyword_of_the_warning_makes_queries_local_again(where, caplog):
 
 @pytest.mark.parametrize("source", ["following", "log", "snapshot"])
 def test_idempotency_keys_take_no_room_in_a_read_cache(where, source, caplog):
-    with connect(Pages, where) as primary, connect(Pages, where) as worker:
+    with connect(Pages, where).serve() as primary, connect(Pages, where).serve() as worker:
         if source == "following":
             assert is_local(worker)
         for number in range(10):
@@ -159,11 +159,11 @@ def test_a_snapshot_that_is_too_large_is_not_loaded(tmp_path, monkeypatch):
     written = []
     monkeypatch.setattr(read_cache._LimitedEngine, "write", lambda _, rows: written.extend(rows))
     monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
-    with connect(Pages, tmp_path) as primary:
+    with connect(Pages, tmp_path).serve() as primary:
         primary.once("key").execute(Pages.put, 1, 200_000)
         cli("snapshot", "--target", tmp_path)
 
-        with connect(Pages, tmp_path) as worker:
+        with connect(Pages, tmp_path).serve() as worker:
             assert not is_local(worker)
 
     assert written == []
@@ -175,10 +175,10 @@ def test_a_read_cache_that_is_too_large_from_the_start_frees_its_rows(tmp_path, 
         read_cache, "_LimitedEngine", lambda *a: engines.append(create(*a)) or engines[-1]
     )
     monkeypatch.setattr(local_reads, "READ_CACHE_BYTES", 100_000)
-    with connect(Pages, tmp_path) as primary:
+    with connect(Pages, tmp_path).serve() as primary:
         primary.execute(Pages.put, 1, 200_000)
 
-        with connect(Pages, tmp_path) as worker:
+        with connect(Pages, tmp_path).serve() as worker:
             assert not is_local(worker)
 
     assert [one.size_bytes for one in engines] == [0]

@@ -36,7 +36,7 @@ def service_in(directory, backend="file"):
         state_machine=StateMachineSection(storage=backend),
         server=ServerSection(enabled=False),
     )
-    return connect(SITE, config)
+    return connect(SITE, config).serve()
 
 
 @pytest.fixture
@@ -190,6 +190,8 @@ def test_queries_need_no_temporary_directory(tmp_path, monkeypatch, backend):
         past = {"readonly": True, "at": "now"}
         for options in {}, {"local_queries": False}, {"readonly": True}, past:
             with connect(SITE, data, **options) as reader:
+                if "readonly" not in options:
+                    reader.serve()
                 assert reader.query(SITE.show, COUNT) == "1"
 
 
@@ -236,7 +238,7 @@ def test_refuses_what_it_cannot_read(data, tmp_path):
 async def test_watches_yield_each_change(data):
     blocking = connect(SITE, data, readonly=True)
     async with (
-        connect_async(SITE, data) as service,
+        connect_async(SITE, data).serve() as service,
         connect_async(SITE, data, readonly=True) as reader,
     ):
         first, second = blocking.watch(SITE.show, COUNT), reader.watch(SITE.show, COUNT)

@@ -34,6 +34,7 @@ import dengine_sm, os, shutil, sys
 from support.site import site
 Site, (data, backend) = site(), sys.argv[1:]
 service = dengine_sm.connect(Site, data, backend=backend)
+service.serve()
 service.execute(Site.do, {ADD!r})
 for name in os.listdir(data + "/state-1"):
     if name.endswith("-wal"):
@@ -52,6 +53,7 @@ service = dengine_sm.connect(Site, data, timeout_s=10)
 reader = dengine_sm.connect(Site, data, readonly=True)
 print(reader.query(Site.show, {COUNT!r}), reader._local().shared is not None)
 if not (child := ctypes.PyDLL(None).fork() if server == "uwsgi" else os.fork()):
+    service.serve()
     service.execute(Site.do, {ADD!r})
     print(reader.query(Site.show, {COUNT!r}))
     service.close()
@@ -82,7 +84,7 @@ def read_caches(monkeypatch, backend):
 
 @pytest.fixture
 def data(tmp_path, backend):
-    with connect(SITE, tmp_path / "data", backend=backend) as service:
+    with connect(SITE, tmp_path / "data", backend=backend).serve() as service:
         service.execute(SITE.do, f"for _ in range(1000): {ADD}")
     return tmp_path / "data"
 
@@ -136,19 +138,19 @@ def test_follows_restarts_a_new_state_a_deploy_and_a_restore(data, tmp_path, rea
         connect(SITE, data, readonly=True) as reader,
         connect(edited, data, readonly=True) as newer,
     ):
-        with connect(SITE, data) as service:
+        with connect(SITE, data).serve() as service:
             service.execute(SITE.do, ADD)
             assert count(reader) == count_in(data) == 1001
             assert newer.query(edited.show, found) == "[]"
             cli("backup", tmp_path / "monday.tar", "--target", data)
-        with connect(SITE, data) as service:
+        with connect(SITE, data).serve() as service:
             service.execute(SITE.do, ADD)
             assert (count(reader), newer.query(edited.show, found)) == (1002, "[1001]")
             dispatcher = service._dispatcher()
             dispatcher.run(dispatcher.worker.node.defragment())
             service.execute(SITE.do, ADD)
             assert count(reader) == 1003
-        with connect(edited, data) as service:
+        with connect(edited, data).serve() as service:
             service.execute(edited.do, "del self.users[1001]")
             assert newer.query(edited.show, found) == "[]"
         assert read_caches == []
@@ -178,7 +180,7 @@ def test_threads_never_see_less_than_was_acknowledged(data, read_caches):
     with connect(SITE, data, readonly=True) as reader, ThreadPoolExecutor(2) as pool:
         reading = [pool.submit(read) for _ in range(2)]
         try:
-            with connect(SITE, data) as service:
+            with connect(SITE, data).serve() as service:
                 for number in range(1001, 1040):
                     service.execute(SITE.do, ADD)
                     acknowledged.append(number)
@@ -253,7 +255,7 @@ def test_a_long_query_does_not_let_the_files_grow(data, read_caches, monkeypatch
         return views[-1]._view is None
 
     with (
-        connect(SITE, data) as service,
+        connect(SITE, data).serve() as service,
         connect(SITE, data, readonly=True) as reader,
         ThreadPoolExecutor(1) as pool,
     ):
