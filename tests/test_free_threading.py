@@ -49,7 +49,7 @@ class Custom(SimpleStateMachine):
     def save(self, path): path.write_bytes(self.text)
     def load(self, path): self.text = path.read_bytes()
 
-with connect(Typed, "typed/").serve() as typed, connect(Custom, "custom/").serve() as custom:
+with connect(Typed, "typed/") as typed, connect(Custom, "custom/") as custom:
     with typed.serve(), custom.serve():
         typed.execute(Typed.add), custom.execute(b"x")
         if not sys.argv[1:]:

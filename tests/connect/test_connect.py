@@ -156,14 +156,17 @@ def test_a_foreign_directory_is_refused_and_left_alone(tmp_path: Path) -> None:
 
 
 def test_the_directory_of_another_machine_is_refused(data: Path) -> None:
-    with connect(Tickets, data), pytest.raises(ConfigError, match="holds Tickets, not Other"):
+    with (
+        connect(Tickets, data).serve(),
+        pytest.raises(ConfigError, match="holds Tickets, not Other"),
+    ):
         connect(Other, data).serve()
 
 
 def test_a_long_path_gets_a_private_socket(data: Path) -> None:
     data /= "long " * 30
 
-    with connect(Tickets, data), connect(Tickets, data).serve() as guest:
+    with connect(Tickets, data).serve(), connect(Tickets, data).serve() as guest:
         assert guest.execute(Tickets.sell, 1) == 1
         paths = data / ".connect", data / ".connect/node"
         assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o700, 0o600]

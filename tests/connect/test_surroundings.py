@@ -139,7 +139,7 @@ atexit.register(lambda: print(counter.execute(Counter.add), counter.close()))
 atexit.register(counter.serve)  # the last handler runs first
 """
 WATCH_LEFT_OPEN = """
-with connect(Counter, "data/"), connect(Counter, "data/").serve() as standby:
+with connect(Counter, "data/").serve(), connect(Counter, "data/").serve() as standby:
     totals = standby.watch(Counter.total)
     print(next(totals))
 """

@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import time
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 

@@ -77,11 +77,7 @@ def test_other_rows_are_refused(run):
 
 
 def test_a_command_that_a_deploy_has_made_a_query_stops_the_batch(tmp_path):
-    with (
-        connect(NewStock, tmp_path) as service,
-        service.serve(),
-        connect(Stock, tmp_path).serve() as old,
-    ):
+    with connect(NewStock, tmp_path) as service, service.serve(), connect(Stock, tmp_path) as old:
         with pytest.raises(BatchError, match=rf"\[1\] is CodeNotDeployed: {GONE}") as raised:
             old.execute_many(Stock.add, ["wrong", *[()] * 5000], return_exceptions=True)
         own = old.execute_many(Stock.refuse, [(GONE,)] * 30, return_exceptions=True)

@@ -436,6 +436,7 @@ def test_a_call_that_waits_for_the_service_runs_when_its_connection_serves(
     monkeypatch.setattr(
         "dengine_sm._connect.calls.dispatcher.FINISH_S", 0
     )  # any start takes longer
+    new_worker().serve().close()
     worker = new_worker(**{"local_queries": False} if new_worker().is_typed else {})
     router = worker.dispatcher.router
     until(lambda: not router.has_calls)
@@ -473,6 +474,7 @@ def test_serve_waits_only_briefly_for_a_call_that_its_node_does_not_end(new_work
 
     for name in "FINISH_S", "_REACH_S":
         monkeypatch.setattr(f"dengine_sm._connect.calls.dispatcher.{name}", 0)
+    new_worker().serve().close()
     worker = new_worker(timeout_s=1000)
     router = worker.dispatcher.router
     monkeypatch.setattr(worker.queue.sender, "send", refuse)

@@ -84,7 +84,7 @@ def test_a_query_has_its_callers_context_and_raises_what_a_server_would(tmp_path
     NAMES["user"] = user = contextvars.ContextVar("user")
     user.set("ann")
 
-    with connect(SITE, tmp_path), connect(SITE, tmp_path).serve() as other:
+    with connect(SITE, tmp_path).serve(), connect(SITE, tmp_path).serve() as other:
         assert (
             show(
                 other,
@@ -173,7 +173,7 @@ def test_a_process_that_only_queries_leaves_the_node_where_it_is(tmp_path, caplo
 
 def test_newer_code_that_does_not_fit_learns_so_at_its_start(tmp_path):
     with connect(SITE, tmp_path).serve() as service:
-        do(service, "self.users[1] = self.users[2] = User('ann')")
+        do(service, "for key in 1, 2: self.users[key] = User('ann')")
 
         with pytest.raises(SchemaError, match="an index cannot be built"):
             connect(site(("table()", "table(unique=['name'])")), tmp_path).serve()
@@ -368,7 +368,11 @@ def test_the_exception_of_a_signal_handler_reaches_the_caller_and_harms_nothing(
 
 
 def test_an_interrupted_command_leaves_its_answer_to_nobody(tmp_path):
-    with connect(SITE, tmp_path), connect(SITE, tmp_path).serve() as other, timeouts() as attempt:
+    with (
+        connect(SITE, tmp_path).serve(),
+        connect(SITE, tmp_path).serve() as other,
+        timeouts() as attempt,
+    ):
         for _ in range(2):
             do(other, "pass")
 
