@@ -255,14 +255,15 @@ async def test_a_watch_runs_again_only_when_what_it_has_read_changes(tmp_path, d
     NAMES["runs"] = runs = []
 
     async def check(execute, results):
-        await execute(SITE.do, "self.users[0] = self.named[''] = User('')")
+        await execute(SITE.do, "self.users[0] = User(''); self.named[''] = User('')")
         async with aclosing(results):
             await anext(results)
             for count, target in enumerate(["users[1]", "named['a']", "owner"], 2):
                 waiting = asyncio.ensure_future(anext(results))
                 for other in range(3):
                     key = 10 * count + other
-                    await execute(SITE.do, f"self.users[{key}] = self.named['{key}'] = User('')")
+                    code = f"self.users[{key}] = User(''); self.named['{key}'] = User('')"
+                    await execute(SITE.do, code)
                     await asyncio.sleep(0.01)
                 await execute(SITE.do, f"self.{target} = User('ann')")
 
