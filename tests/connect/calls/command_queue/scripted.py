@@ -94,6 +94,7 @@ class ScriptedSender(Sender):
         self.node = NODE if node_is == "here" else None
         directory = SimpleNamespace(path="data", command_socket="socket")
         worker = SimpleNamespace(directory=directory, node=self.node, changed=asyncio.Event())
+        worker.error_after = lambda waited_s, error: None  # the location has data
         super().__init__(client, None if node_is == "servers" else SimpleNamespace(worker=worker))
 
         self.batches = []
