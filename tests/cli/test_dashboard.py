@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -172,10 +173,12 @@ def test_the_page_follows_the_service_and_notices_the_end_of_the_dashboard(tab, 
 
 @pytest.mark.slow
 def test_the_page_shows_a_deploy_that_waits_for_another_host(tab, url, monkeypatch):
+    monkeypatch.setenv("SHOP_URL", url)
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(sys.path))  # for the plugin of the log
     with connect(Shop, url).serve():
         monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("other host").absolute()))
 
-        with connect(NewShop, url).serve(), dashboard(url) as address:
+        with connect(NewShop, url).serve(), dashboard("$SHOP_URL") as address:
             tab.open(address)
             tab.wait_for("A deploy is waiting", "rating: adds")
 
