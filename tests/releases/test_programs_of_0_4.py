@@ -114,14 +114,12 @@ async def add(directory, kind, *, frozen, more, value, convert="COUNTRIES[self.c
 
 @pytest.mark.parametrize("convert", ["COUNTRIES[self.country]", "checked(self.country)"])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_an_immutable_record_may_convert_its_input(tmp_path, caplog, kind, convert):
+async def test_an_immutable_record_whose_validator_crashes_is_refused(tmp_path, kind, convert):
     more = "tuple[Seat, Size, frozenset[date], Decimal | None]"
     value = "(Seat(1), Size.SMALL, frozenset([date.min]), None)"
 
-    observed = await add(tmp_path, kind, frozen=True, more=more, value=value, convert=convert)
-
-    assert observed == "Germany"
-    assert "a validator of Address raised" in caplog.text
+    with pytest.raises(TypeError, match=r"a validator of Address raised .* accept its own result"):
+        await add(tmp_path, kind, frozen=True, more=more, value=value, convert=convert)
 
 
 @pytest.mark.parametrize(

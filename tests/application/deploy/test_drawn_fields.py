@@ -161,7 +161,8 @@ def test_old_code_keeps_the_values_and_cannot_insert(tmp_path):
     changes = plan(new, tmp_path, "--fail-on-warning", "--require-rollback")["changes"]
     tokens = served(new, tmp_path, ask=TOKENS)
 
-    served(old, tmp_path, "self.users[0].name = 'a'; self.users[1] = User('b')")
+    served(old, tmp_path, "self.users[0].name = 'a'")
+    served(old, tmp_path, "self.users[1] = User('b')")
     served(old, tmp_path, "self.users[5] = self.users.pop(2)")
     with pytest.raises(CommandFailed, match="use the newer code, or declare that field in User"):
         served(old, tmp_path, "self.users.add(User())")

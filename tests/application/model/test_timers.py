@@ -125,7 +125,6 @@ async def rung_an_hour_later(machine: Any, data_dir: Path, clock: ManualClock) -
     ("edits", "expected"),
     [
         (["{times}", "{times}!"], "Tune(name='a') 2!"),
-        (["times", "count"], "Tune(name='a') 2"),
         (["tune: Tune, times: int", "times: int, tune: Tune"], "Tune(name='a') 2"),
         (["times: int", "times: str | int"], "Tune(name='a') 2"),
         (["times: int", "times: int, loud: int = 9", "{times}", "{loud}"], "Tune(name='a') 9"),
@@ -144,6 +143,7 @@ async def test_a_timer_runs_the_edited_command(
     ("edits", "message"),
     [
         (["ring", "chime"], "ring: a timer will call it, but it is no command"),
+        (["times", "count"], "ring: a timer will pass 'times', which the command no longer has"),
         ([", times: int", ""], "ring: a timer will call it with other arguments: too many"),
         (["times: int", "times: int, loud: int"], "missing a required argument: 'loud'"),
         (["times: int", "times: str"], "ring(times) of a timer: is stored as int, not str"),
