@@ -208,7 +208,7 @@ def test_a_json_array_is_loaded_and_resumed_by_items(
         ("{3F25-04E0},1\n", 2, "each row of a CSV file"),
         ("[\nPUT,\nPUT\n", 2, "JSON array: Expecting ',' delimiter: line 4"),
         ("[\n" + "PUT,\n" * 30 + "PUT\n]", 2, "JSON array: it is longer than 1,000 characters"),
-        ("// exported\n[PUT, PUT]\n", 2, "no line can be loaded; line 1: "),
+        ("// exported\n[PUT, PUT]\n", 2, "line 2 opens a JSON array"),
         ('[{"field": "orders", "key": 1}]', 2, "dump of an application"),
         ('{"machine": "Shop", "version": 1}\nPUT', 2, "dump of an application"),
         *((f"{stray}\nPUT\n", 1, "line 1: ") for stray in ("key,value", "[INFO] a,", "[1]")),
