@@ -16,8 +16,7 @@ from dengine_sm._base.sql_names import distinct, quoted
 from dengine_sm._history.source import LogRange
 from dengine_sm.application._hosted.admin.past_rows import rows_at
 from dengine_sm.application._hosted.mirror.column_types import EXACT_TEXT, SQLITE
-from dengine_sm.application._inspect import tabular
-from dengine_sm.application._inspect.sqlite_values import SqlValue
+from dengine_sm.application._inspect import sqlite_values, tabular
 from dengine_sm.application._model import schema_reader
 from dengine_sm.cli._dump import is_key_value
 from dengine_sm.cli._load import keys_of
@@ -45,7 +44,7 @@ class _Table:
     name: str
     columns: Sequence[tuple[str, str]]
     """The name of each column, and the kind of its values; see `tabular.kind_of`."""
-    rows: Iterable[Sequence[SqlValue]]
+    rows: Iterable[Sequence[sqlite_values.SqlValue]]
     size: int | None
     with_text: Sequence[int] = ()
     """The list `tabular.Columns.with_text`, which can grow while `rows` is read."""
@@ -124,7 +123,7 @@ def _write_table(
     database: sqlite3.Connection,
     quoted_name: str,
     table: _Table,
-    rows: Iterable[Sequence[SqlValue]],
+    rows: Iterable[Sequence[sqlite_values.SqlValue]],
     notes: list[str],
 ) -> int:
     """Create and fill one table, and return the number of its rows."""
@@ -157,8 +156,8 @@ def _write_table(
 
 
 def _with_progress(
-    rows: Iterable[Sequence[SqlValue]], advance: Callable[[int], object]
-) -> Iterator[Sequence[SqlValue]]:
+    rows: Iterable[Sequence[sqlite_values.SqlValue]], advance: Callable[[int], object]
+) -> Iterator[Sequence[sqlite_values.SqlValue]]:
     done = 0
     for done, row in enumerate(rows, 1):
         if not done % _PROGRESS_ROWS:
