@@ -86,6 +86,19 @@ def test_the_items_of_a_set_get_values_and_old_code_cannot_add_one():
         deployed(old, found.rows).machine.do("self.users.add(User('d'))")
 
 
+@pytest.mark.parametrize("kind", ["set[User]", "frozenset[User] | None", "list[User]"])
+def test_only_a_field_that_is_a_set_of_the_records_prevents_a_rollback(tmp_path, kind):
+    old, new = (release(f"users: {kind}", token, FROZEN) for token in ("", TOKEN))
+    served(old, tmp_path, f"self.users = {kind.partition('[')[0]}([User('a')])")
+
+    can_roll_back = plan(new, tmp_path)["can_roll_back"]
+    served(new, tmp_path, "pass")
+
+    assert can_roll_back is (kind != "set[User]")
+    if can_roll_back:
+        assert served(old, tmp_path, ask="[user.name for user in self.users]") == "['a']"
+
+
 def test_a_key_needs_a_constant_default():
     old, new = (release("users: dict[User, int]", token, FROZEN) for token in ("", TOKEN))
 
