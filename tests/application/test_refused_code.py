@@ -129,6 +129,8 @@ def test_a_replay_refuses_nothing(code):
         "self.models[1], self.models[2] = Open(), Open()",
         "self.documents[1] = self.documents[2] = 'text'",
         "self.pairs[1] = ([0],) * 2",
+        "self.documents[1] = [[], part := {}]; self.documents[2] = [[], part]; "
+        "self.documents[1][0].append([1]); self.documents[2][0].append([2])",
         "self.documents[1] = [{}] * 2",
         "self.models[1] = Open(x=(x := [])); self.models[1].y = self.models[1].x",
         "self.models[1] = Open(); self.grid.append(self.models[1]._cache)",
