@@ -99,7 +99,10 @@ class BlockingBase(BaseConnection):
         return self._opener.dispatcher()
 
     def open(self) -> None:
-        """Wait until there is a node to call; a client on a directory waits for the service."""
+        """Wait until there is a node to call; a client on a directory waits for the service.
+
+        Like a call, it fails if the location still has no data after two seconds.
+        """
         self._opener.refuse_self_call("open")
         self._opener.wait_ready(self._dispatcher())
 

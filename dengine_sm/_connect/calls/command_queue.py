@@ -16,6 +16,7 @@ For that rule, a call is *under way* from when it leaves the queue until its att
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import threading
 import time
@@ -39,6 +40,7 @@ from dengine_sm._connect.calls.errors import TEMPORARY, closed, crashed, failure
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.calls.series import Series
 from dengine_sm._connect.calls.shed_report import ShedReport
+from dengine_sm._connect.election.service_wait import QUIET_S
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import SEQUENCE_PASSED, SESSION_UNKNOWN
@@ -53,6 +55,8 @@ from dengine_sm.node._session import (
     result_lost,
 )
 from dengine_sm.node._state.session_table import RESULT_LOST, Refusal
+
+logger = logging.getLogger("dengine_sm.connect")
 
 FIRST_PAUSE_S = 0.01
 LONGEST_PAUSE_S = 0.2
@@ -104,6 +108,7 @@ class CommandQueue:
         self.sender = sender
         self._worker = sender.worker
         self._timeout_s = sender.timeout_s
+        self._has_reported_deploy = False
 
         self._lock = threading.RLock()
         """Guards the waiting calls. It is reentrant, because a signal handler may make a call."""
@@ -656,9 +661,16 @@ class CommandQueue:
             call.failures += 1
             spent_s = time.monotonic() - call.began_s + _pause_s(call.failures)
             if spent_s < deploy_wait_s(self._timeout_s):
+                self._report_pending_deploy(spent_s)
                 return closed() if self.is_closing else None
 
         return outcome
+
+    def _report_pending_deploy(self, waited_s: float) -> None:
+        """Log why commands wait, once for this connection."""
+        if waited_s >= QUIET_S and not self._has_reported_deploy:
+            self._has_reported_deploy = True
+            logger.warning("a call waits until its code is deployed, which only serve() does")
 
     def _conclude_error(self, call: Call, error: Exception, was_in_doubt: bool) -> Exception | None:
         """Return the caller's error after a failed attempt, or None to make another attempt."""

@@ -20,7 +20,7 @@ from dengine_sm.node._process_notes import FirstStartNote
 from dengine_sm.node._start.log_identity import log_not_created
 from dengine_sm.node._state.data_directory import DataDirectory
 
-_QUIET_S = 1.0
+QUIET_S = 1.0
 """How long a call waits before the reason is logged."""
 _NO_DATA_S = 2.0
 """How long a call waits for a location without data."""
@@ -81,7 +81,7 @@ class ServiceWait:
 
         `obstacle` says what the call has been waiting for.
         """
-        if waited_s < _QUIET_S:
+        if waited_s < QUIET_S:
             return None
 
         # The note is read before the data. A first service shows it until it has created the data,

@@ -10,11 +10,13 @@ from connect.variants import Counter, finished
 from connect.variants import connecting as connecting
 from connect.variants import machine as machine
 from connect.variants import new_worker as new_worker
+from support.applications import program
 from support.cli import cli
 from support.polling import until
 from support.urls import url as url
 
-from dengine_sm import ClientError, DEngineError, NodeConfig, connect
+from dengine_sm import ClientError, DEngineError, DeployPending, NodeConfig, connect
+from dengine_sm._connect.calls import command_queue
 from dengine_sm._connect.election import service_wait
 from dengine_sm._connect.primary.node_runner import NodeRunner
 from dengine_sm.config import LogSection, NodeSection, ServerSection
@@ -25,7 +27,7 @@ PLACES = "missing", "empty", "clutter", "url", "configured url"
 
 @pytest.fixture(autouse=True)
 def no_patience(monkeypatch):
-    monkeypatch.setattr(service_wait, "_QUIET_S", 0)
+    monkeypatch.setattr(service_wait, "QUIET_S", 0)
     monkeypatch.setattr(service_wait, "_NO_DATA_S", 0)
 
 
@@ -130,3 +132,29 @@ def test_a_client_of_stopped_data_logs_once_what_it_waits_for(tmp_path, caplog, 
 
     assert not raised.value.is_lasting
     assert caplog.text.count("a call waits: no service runs on") == 1
+
+
+FIRST_VERSION = """
+class Shop(Machine):
+    @command
+    def sell(self) -> None: ...
+"""
+NEXT_VERSION = f"""{FIRST_VERSION}
+class Shop(Shop, version=2):
+    @command
+    def refund(self) -> None: ...
+"""
+
+
+def test_a_client_with_the_next_version_logs_once_what_it_waits_for(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(command_queue, "QUIET_S", 0)
+    deployed, edited = program(FIRST_VERSION).Shop, program(NEXT_VERSION).Shop
+
+    with (
+        connect(deployed, tmp_path).serve(),
+        connect(edited, tmp_path, timeout_s=2) as client,
+        pytest.raises(DeployPending),
+    ):
+        client.execute(edited.refund)
+
+    assert caplog.text.count("until its code is deployed, which only serve() does") == 1
