@@ -22,7 +22,6 @@ GO_ON = [
     "simple-archive",
     "simple-backup",
     "disk-stopped",
-    "disk-upgrading",
     "strict-file-stopped",
     "strict-file-backup",
 ]
@@ -65,9 +64,10 @@ def test_data_of_f783c63_opens_whole(reader, case):
     reader.assert_whole(case, goes_on=case in GO_ON)
 
 
-def test_an_upgrade_of_data_of_f783c63_closes_its_sessions(reader):
+@pytest.mark.parametrize("case", ["simple-unupgraded-killed", "disk-upgrading"])
+def test_an_upgrade_of_data_of_f783c63_closes_its_sessions(reader, case):
     """That release kept them open, so that a caller of version 1 could reach version 2."""
-    unpack(ARCHIVE, case := "simple-unupgraded-killed")
+    unpack(ARCHIVE, case)
     sessions = json.loads(Path("notes.json").read_text())["sessions"]
     counts = json.loads(Path("expected.json").read_text())["counts"]
 

@@ -7,7 +7,7 @@ from support.applications import MINUTE, Inventory, program, rows_of
 from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
-from dengine_sm import ManualClock, NotRunningError, Rejected
+from dengine_sm import CodeNotDeployed, ManualClock, NotRunningError
 from dengine_sm._admin import purge
 from dengine_sm.application._containers.layout import NODES, SCHEDULES, SCHEMA
 
@@ -38,7 +38,7 @@ BRANCH = program("""
 """).Inventory
 
 
-async def test_a_temporary_node_runs_commands_but_no_deploy(tmp_path):
+async def test_a_temporary_node_neither_deploys_nor_runs_edited_code(tmp_path):
     clock = ManualClock()
     async with Cluster(tmp_path, VirtualStore) as cluster:
         service = await cluster.start(Inventory, clock=clock)
@@ -49,8 +49,9 @@ async def test_a_temporary_node_runs_commands_but_no_deploy(tmp_path):
 
         temporary = await cluster.start(BRANCH, is_temporary=True, clock=clock)
         before = rows_of(temporary)
-        assert await temporary.execute(BRANCH.add, "tea") == 4
-        with pytest.raises(Rejected, match="the field notes, which the service has not"):
+        with pytest.raises(CodeNotDeployed):
+            await temporary.execute(BRANCH.add, "tea")
+        with pytest.raises(CodeNotDeployed):
             await temporary.execute(BRANCH.note)
 
         after = rows_of(temporary)
@@ -68,7 +69,7 @@ SEAT = """
 
         @command
         def release(self) -> None:
-            self.status = "released by the {}"
+            self.status = "released"
 
         @command
         def buy(self) -> str:
@@ -77,22 +78,22 @@ SEAT = """
 
 
 async def test_a_temporary_node_runs_no_timer_and_no_command_before_a_due_one(tmp_path):
-    deployed, edited = (program(SEAT.format(who)).Seat for who in ("service", "tool"))
+    deployed = program(SEAT).Seat
     clock = ManualClock()
     async with Cluster(tmp_path, VirtualStore) as cluster:
         service = await cluster.start(deployed, clock=clock)
         await service.execute(deployed.hold)
         await service.stop()
-        temporary = await cluster.start(edited, is_temporary=True, clock=clock)
-        assert await temporary.execute(edited.buy) == "held"
+        temporary = await cluster.start(deployed, is_temporary=True, clock=clock)
+        assert await temporary.execute(deployed.buy) == "held"
 
         clock.advance(60)
         with pytest.raises(NotRunningError, match="a timer is due"):
-            await temporary.execute(edited.buy)
+            await temporary.execute(deployed.buy)
         await purge.purge(temporary)
 
         await cluster.start(deployed, clock=clock)
-        assert await temporary.execute(edited.buy) == "released by the service"
+        assert await temporary.execute(deployed.buy) == "released"
 
 
 async def test_a_temporary_node_does_not_begin_a_log(tmp_path):

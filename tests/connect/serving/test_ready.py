@@ -16,8 +16,8 @@ from support.variants import spread, usually
 from dengine_sm import ClientError, connect, connect_async
 
 
-class Strict(Hundreds):
-    pass
+class Alike(Hundreds):
+    same_commands_as = ("sum/1",)
 
 
 @pytest.mark.slow
@@ -39,14 +39,14 @@ def test_an_old_client_is_ready_at_once_after_the_service_was_upgraded(tmp_path)
     with closing(connect(Sum, tmp_path)) as client:
         with connect(Sum, tmp_path).serve():
             client.execute(b"add 1")
-        with connect(Hundreds, tmp_path).serve():
+        with connect(Alike, tmp_path).serve():
             assert client.query(b"code") == b"sum/2"
 
             assert client.status()["ready"]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("newer", "is_ready"), [(Hundreds, True), (Strict, False)])
+@pytest.mark.parametrize(("newer", "is_ready"), [(Alike, True), (Hundreds, False)])
 async def test_an_old_worker_is_ready_while_its_commands_are_taken(newer, is_ready, tmp_path):
     old, new = connect_async(Sum, tmp_path), connect_async(newer, tmp_path)
     async with old.serve(), new.serve():

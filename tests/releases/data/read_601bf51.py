@@ -175,7 +175,8 @@ async def roll_back(case, node, clock):
         try:
             async with node_of(case, clock, machine) as again:
                 if machine is not Third:
-                    await again.execute(machine.rewrite)
+                    for change in machine.rewrite, machine.overwrite, machine.make_urgent:
+                        await again.execute(change)
                 found = await again.query(machine.everything)
             seen[name] = [*found["posts"][:6], found["authors"][0], *found.get("additions", ())]
         except SchemaError:
