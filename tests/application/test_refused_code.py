@@ -79,6 +79,8 @@ REFUSED = {
     "self.keys[1] = keys = Keys(); self.keyed.append(keys)": "one dict object in two places",
     "self.grid += [[0]] * 2; self.grid[0][0] = 1": f"in two places, in grid, {CHANGED}",
     "self.pairs[1] = ([0],) * 2; self.pairs[1][0].clear()": CHANGED,
+    "self.pairs[1] = ([0], []); self.pairs[2] = (self.pairs[1][0], []); "
+    "self.pairs[2][0].clear()": CHANGED,
     "self.owner = copy.copy(self.users[1]); self.owner.tags.append('a')": CHANGED,
     "self.owner = copy.copy(self.users[1]); self.users[1].tags.append('a')": CHANGED,
     "self.users[3] = copy.copy(self.users[1]); self.users[3].tags.append('a'); "
