@@ -15,3 +15,12 @@ async def test_a_row_whose_extra_key_has_another_type_stays_readable(tmp_path):
     )
 
     assert observed == "(0, {'size': 'unknown'})"
+
+
+async def test_setting_the_field_ends_the_extra_key_also_for_old_code(tmp_path):
+    old, new = site(OPEN, PLAIN), site(OPEN, PLAIN, User="size: int = 0")
+    await run(old, tmp_path, "self.owner = User(name='ann', size='unknown')")
+    await run(new, tmp_path, "self.owner.size = 5")
+
+    assert await run(old, tmp_path, "self.owner.age = 1", "self.owner.model_extra") == "{}"
+    assert await run(new, tmp_path, "pass", "self.owner.size, self.owner.age") == "(5, 1)"
