@@ -145,7 +145,7 @@ class RefusedCode(Enum):
 
     A stored task finds its function by name, so `after_commit` refuses all but the last one, and a
     command cannot make another. Define one task, and pass what differs as an argument. A test's
-    fixture may define its task again for each test.
+    fixture may define its task again for each test, and pending runs then get the new function.
     """
 
     def text(self, *details: str, function: Any = None) -> str:
