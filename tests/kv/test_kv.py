@@ -207,7 +207,7 @@ def test_every_cut_of_a_log_gives_what_the_model_says(
     most_rows = data.draw(st.sampled_from([1 << 20, 5]))
     per_entry, searched = data.draw(st.sampled_from([(128, 16), (1, 16), (1, 1)]))
     with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
-        for module in ("kv.execution", "conformance.key_value_model"):
+        for module in ("kv._execution", "conformance._subject.key_value_model"):
             patch.setattr(f"dengine_sm.{module}._ANSWER_BYTES", answer_bytes)
             patch.setattr(f"dengine_sm.{module}._MOST_ROWS", most_rows)
             patch.setattr(f"dengine_sm.{module}._EXPIRE_PER_ENTRY", per_entry)

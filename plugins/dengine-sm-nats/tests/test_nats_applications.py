@@ -305,7 +305,7 @@ async def test_a_deploy_that_meets_a_late_duplicate_is_tried_again(start, monkey
     await start("a", old)
     last = await start("b", old)
     node = await start("a", new)
-    await last.execute(old.do, "self.users[1] = self.users[2] = User('ann')")
+    await last.execute(old.do, "self.users[1], self.users[2] = User('ann'), User('ann')")
 
     async def status_has(name):
         return name in await node.describe_machine()
