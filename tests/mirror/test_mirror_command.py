@@ -168,7 +168,7 @@ def test_the_logs_database_can_hold_the_mirror_but_not_its_schema(postgres):
     wrong = postgres.where.replace("@", "?hunter2@")
 
     assert "another schema" in cli("mirror", url, "--target", url, code=3).output
-    assert "hunter2" not in cli("mirror", wrong, "--target", url, code=5).output
+    assert "hunter2" not in cli("mirror", wrong, "--target", url, code=3).output
     cli("mirror", url, "--schema", postgres.schema, "--target", url, "--once")
     assert postgres.sql(VISITS) == [(4,)]
 
