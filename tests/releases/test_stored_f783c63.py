@@ -66,7 +66,7 @@ def test_data_of_f783c63_opens_whole(reader, case):
 
 @pytest.mark.parametrize("case", ["simple-unupgraded-killed", "disk-upgrading"])
 def test_an_upgrade_of_data_of_f783c63_closes_its_sessions(reader, case):
-    """That release kept them open, so that a caller of version 1 could reach version 2."""
+    """Release 0.5.0 kept the sessions open, so a caller of version 1 could reach version 2."""
     unpack(ARCHIVE, case)
     sessions = json.loads(Path("notes.json").read_text())["sessions"]
     counts = json.loads(Path("expected.json").read_text())["counts"]

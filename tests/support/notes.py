@@ -28,7 +28,7 @@ class _FourMethods:
 
 
 class _Based(Wallet):
-    """It takes only numbers as commands."""
+    """This state machine takes only numbers as commands."""
 
     def accepts(self, entry):
         return True

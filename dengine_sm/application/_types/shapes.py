@@ -221,7 +221,8 @@ class RecordShape(Shape):
     needed: Sequence[str] = ()
     """The stored fields that this code's class lacks, and that have no default."""
     unshared: Sequence[str] = ()
-    """Those of the fields in `needed` that newer code has added, and that this code does not drop.
+    """The stored fields without a default that newer code has added, and this code does not drop.
+
     Each record has its own value in them, so this code cannot make a new record. In the codec of a
     timer's or task's arguments, it has the fields whose factories give different values.
     """
