@@ -12,6 +12,7 @@ _envelopes.py           the envelope that puts a custom machine's command into a
 _version_entries.py     the entry that changes the version of a custom machine
 _retention.py           how many snapshots are kept, given the limits on the history
 _answer_comparison.py   the checksums of a custom machine's answers, and their comparison
+_answer_votes.py        the votes of hosts whose answers have differed
 
 All other modules are parts of the log of a cluster; `shared.py` says how they fit together.
 """

@@ -68,8 +68,8 @@ class AnswerComparison:
     """Checks that other hosts have answered commands as this node has, by comparing checksums.
 
     The checksums of this node's latest answers are kept in memory. The similar checksums that
-    `AnswerNotes` stores in the data directory are not used, because they record the first answer
-    ever given to each command. After a wrong state was repaired, they would cause a false alarm.
+    `AnswerNotes` stores in the data directory are not used, because they cover only the commands
+    of this node's own callers.
 
     Args:
         has_values: whether the checksums cover the values of the answers. It is False for a machine
@@ -132,8 +132,15 @@ class AnswerComparison:
             heapq.heappush(self._waiting, (told.last, told))
 
     def _compare(self, told: Told) -> None:
-        if told.first >= self._first and told.has_values == self._has_values:
-            self._on_compared(told, told.checksum == crc32(self._slice(told.first, told.last)))
+        if (checksum := self.checksum_of(told)) is not None:
+            self._on_compared(told, told.checksum == checksum)
+
+    def checksum_of(self, told: Told) -> int | None:
+        """Return this node's checksum of the range of `told`; None if it has none to compare."""
+        is_known = self._first <= told.first and told.last <= self.last
+        if not is_known or told.has_values != self._has_values:
+            return None
+        return crc32(self._slice(told.first, told.last))
 
     def _slice(self, first: int, last: int) -> bytearray:
         start = first - self._first

@@ -2,25 +2,25 @@
 
 Once a second, a host appends a checksum of its new answers, unless another host has appended an
 equal checksum. Every other host, and every later replay, compares it with its own answers. A
-difference is only an alarm: it stops nothing, because a machine may put the current time into its
-answers and still have a sound state.
+difference ends a replay (`node/_replay_guard.py`), and makes running hosts vote
+(`node/_disputes.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
+import math
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
 
 from dengine_sm._base.ticks import until_tick
 from dengine_sm.log._answer_comparison import AnswerComparison, Told
+from dengine_sm.log._answer_votes import Vote, Votes
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
-from dengine_sm.log._local_metadata import readable
 from dengine_sm.log._membership import Membership
-from dengine_sm.log._records import Activity, pack_answers, pack_erased, pack_raised
+from dengine_sm.log._records import Activity, pack_answers, pack_erased, pack_raised, pack_votes
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.store import Place, StoreFullError
 
@@ -33,15 +33,6 @@ appends checksums of its answers.
 A purge may have erased those commands meanwhile, without waiting for the absent host. A checksum
 that is appended afterwards could reveal an erased secret.
 """
-_ALARM = (
-    "%s, so their states may differ. Either a rule has changed without a new snapshot_format, or "
-    "a command was sent before every host understood it, or apply is not deterministic. To repair "
-    "the states, stop all hosts but one whose state is right, send one command, restart that host "
-    "cleanly, and start the others with its code. If no host is right, first start one with the "
-    "earlier code, before any other stops. Later differences are not logged"
-)
-
-logger = logging.getLogger("dengine_sm.node")
 
 
 class AnswerExchange:
@@ -58,14 +49,18 @@ class AnswerExchange:
         self._follower = follower
         self._membership = membership
         follower.on_answers = self._hear
+        follower.on_vote = self._hear_vote
         self.begin()
 
     def begin(self) -> None:
         """Reset this object when the log is opened."""
         self.difference = ""
-        """Describes the first difference between hosts' answers that this node has found since the
-        log was opened; empty if it has found none.
-        """
+        """Describes the latest vote that this host has won since the log was opened; else empty."""
+        self.differences: list[Told] = []
+        """The checksums that differ from this node's answers, until the node has acted on them."""
+        self.votes = Votes()
+        self.has_dispute = asyncio.Event()
+        """Is set at each new difference and vote."""
         self._comparison: AnswerComparison | None = None
         self._told_to = 0
         """The log index up to which this host need not append checksums of its answers. Up to
@@ -92,27 +87,47 @@ class AnswerExchange:
         if self._comparison is not None:
             self._comparison.hear(told)
 
+    def _hear_vote(self, vote: Vote) -> None:
+        self.has_heard_erased |= vote.told.first <= self._follower.decoder.erased_to
+        if self._comparison is not None:
+            self.votes.hear(vote)
+            self.has_dispute.set()
+
     def _note(self, told: Told, is_equal: bool) -> None:
-        """Act on the result of a comparison: skip answers that agree, and log the first difference.
-
-        This node need not append a checksum that another host has already appended.
-        """
+        """Keep a checksum that differs; this node need not append one that agrees."""
         assert self._comparison is not None
-        if is_equal and told.first <= self._first_untold(self._comparison):
+        if not is_equal:
+            self.differences.append(told)
+            self.has_dispute.set()
+        elif told.first <= self._first_untold(self._comparison):
             self._told_to = max(self._told_to, told.last)
-        if is_equal or self.difference:
-            return
 
-        own_name = readable(self._client.metadata.node)
-        other_name = readable(told.node)
-        hosts = (
-            f"two runs of the host {own_name}"
-            if own_name == other_name
-            else f"the hosts {own_name} and {other_name}"
-        )
-        self.difference = f"{hosts} have answered a command at {told.place} differently"
-        self._membership.show_difference(self.difference)
-        logger.error(_ALARM, self.difference)
+    def skip(self, index: int) -> None:
+        """Append no checksums up to a replayed entry, because no caller has got those answers."""
+        self._told_to = max(self._told_to, index)
+
+    def forget(self) -> None:
+        """Drop this node's answers and their disputes, because its state is being replaced."""
+        assert self._comparison is not None
+        self._comparison.forget()
+        self.differences.clear()
+        self.votes.close_up_to(math.inf)
+
+    def own_checksum(self, told: Told) -> Told | None:
+        """Return this node's checksum of the range of `told`; None if it has none to compare."""
+        assert self._comparison is not None
+        if (checksum := self._comparison.checksum_of(told)) is None:
+            return None
+        return told._replace(checksum=checksum, node=self._client.metadata.node)
+
+    async def vote(self, own: Told, *disputed: Told) -> None:
+        """Append this host's vote, and return when this node has read it back."""
+        await self._follower.tell(pack_votes([own, *disputed]))
+
+    def show_difference(self, difference: str) -> None:
+        """Report in the status of every host that this host has won a vote."""
+        self.difference = difference
+        self._membership.show_difference(difference)
 
     def run(self) -> Coroutine[None, None, None]:
         """Return a coroutine that appends the checksums of new answers every second.
@@ -157,7 +172,8 @@ class AnswerExchange:
 
     def _untold(self) -> list[Told]:
         """Return the checksums of this node's answers that it still has to append to the log."""
-        if (comparison := self._comparison) is None:
+        # A host that is about to lose a vote must leave no checksums after the winners' snapshot.
+        if (comparison := self._comparison) is None or self.differences or self.votes.undecided:
             return []
         self._told_to = self._first_untold(comparison) - 1
         node = self._client.metadata.node

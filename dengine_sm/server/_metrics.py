@@ -82,7 +82,7 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         ),
         "dengine_sm_diverged": (
             "1 while the replicas' snapshots differ, and until a restart once a custom state "
-            "machine has answered differently than on another host or before a replay.",
+            "machine has outvoted another host, or a replay with other answers was accepted.",
             bool(status.divergence or status.replay_difference),
         ),
         "etcd_server_proposals_committed_total": (

@@ -1,9 +1,10 @@
-"""On each shared log, hosts that differ raise an alarm, and the manual's repair ends it."""
+"""On each shared log, hosts that differ vote, and the manual's repair ends a tie."""
 
 import re
 import secrets
 import subprocess
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,9 @@ from support.departures import prompt_departures  # noqa: F401 - a fixture
 from support.polling import until
 from support.tills import Dearer, Till
 from support.variants import usually
+from support.wallets import accepted_index
 
-from dengine_sm import connect
+from dengine_sm import DEngineError, StateDivergenceError, connect
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_departures")]
 TILLS = Path(__file__).parents[1] / "support/tills.py"
@@ -46,7 +48,11 @@ def serve(log, name, on):
         def serve(host, machine):
             on(host)
             till = stack.enter_context(closing(connect(machine, log.url(name), timeout_s=100)))
-            till.serve()
+            try:
+                till.serve()
+            except StateDivergenceError:
+                till.close()
+                raise
             return till
 
         yield serve
@@ -56,36 +62,54 @@ def is_alarmed(till):
     return "\ndengine_sm_diverged 1" in till.metrics()
 
 
+def refusal_of(till):
+    """Return the error of a host that has stopped for its answers; None while it still serves."""
+    try:
+        till.query(b"")
+    except DEngineError as exc:
+        return exc if "accept_replay_until" in str(exc) else None
+    return None
+
+
 def replay(url, machine, code):
     words = "--target", url, "--machine", f"support.tills:{machine}", "--replay"
     return cli_json("verify", *words, code=code)[0]
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
-def test_the_alarm_and_the_repair(log, name, serve, on, caplog):
+def test_the_minority_stops_and_then_loads_the_state_of_the_majority(log, name, serve, on):
     def divergence_from_afar():
         on("laptop")
         return cli_json("status", "--target", log.url(name))[0]["shared_log"].get("divergence")
 
-    workers, wrong = [serve("right", Till), serve("right", Till)], serve("wrong", Dearer)
-    assert workers[1].execute(b"100") == b"99"
+    def restart():
+        with suppress(StateDivergenceError):  # the majority's snapshot is still missing
+            return serve("wrong", Till)
 
-    until(lambda: is_alarmed(wrong) and is_alarmed(workers[1]), interval_s=0.1)
+    right, wrong = [serve("a", Till), serve("b", Till)], serve("wrong", Dearer)
+    assert right[1].execute(b"100") == b"99"
 
-    hosts = {one["node"] for one in wrong.status()["shared_log"]["nodes"]}
-    for text in wrong.status()["shared_log"]["divergence"], until(divergence_from_afar):
-        assert {*re.search(r"hosts (\S+) and (\S+)", text).groups()} == hosts
-    assert wrong.status()["ready"]
-
+    until(lambda: all(map(is_alarmed, right)), interval_s=0.1)
     wrong.close()
-    workers[0].execute(b"1")
-    for worker in workers:  # the second one is waiting to take over
-        worker.close()
-    repaired = [serve(host, Till) for host in ("right", "wrong")]
 
-    assert [one.execute(b"1") for one in repaired] == [b"99", b"99"]
-    assert ([*map(is_alarmed, repaired)], divergence_from_afar()) == ([False, False], None)
-    assert caplog.text.count("differently") == 2
+    assert re.search(r"differently: \S+ and \S+ against \S+,", until(divergence_from_afar))
+    restarted = until(restart, interval_s=0.1)
+    assert [one.execute(b"1") for one in (*right, restarted)] == [b"99"] * 3
+
+
+@pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
+def test_the_repair_after_a_tie(serve, monkeypatch):
+    hosts = serve("right", Till), serve("wrong", Dearer)
+    assert hosts[1].execute(b"100") == b"90"
+
+    refusal, _ = [until(partial(refusal_of, host), interval_s=0.1) for host in hosts]
+    for host in hosts:
+        host.close()
+
+    with monkeypatch.context() as once:
+        once.setenv("DENGINE_SM__NODE__ACCEPT_REPLAY_UNTIL", str(accepted_index(refusal)))
+        right = serve("right", Till)
+    assert [one.execute(b"1") for one in (serve("wrong", Till), right)] == [b"99", b"99"]
 
 
 def test_a_replay_needs_only_the_right_to_read(log, name, serve):
@@ -121,9 +145,16 @@ def test_a_host_of_the_last_release_keeps_running(log, name, serve, on, tmp_path
     with old_host(tmp_path / "release", log.url(name)) as execute:
         assert execute(100) == 99
 
-        hosts = serve("a", Till), serve("b", Dearer)
+        right = [serve(host, Till) for host in "ab"]
+        until(lambda: replay(log.url(name), "Till", None)["compared"], interval_s=0.1)
+        with pytest.raises(StateDivergenceError):
+            serve("c", Dearer)
+
+        on("a")
+        cli_json("snapshot", "--target", log.url(name))
+        wrong = serve("c", Dearer)
         assert execute(100) == 198
-        until(lambda: all(map(is_alarmed, hosts)), interval_s=0.1)
-        hosts[0].close()
+        until(lambda: all(map(is_alarmed, right)), interval_s=0.1)
+        wrong.close()
 
         assert execute(100) == 297

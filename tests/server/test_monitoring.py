@@ -174,7 +174,7 @@ async def test_the_status_page_shows_a_replay_that_differs(tmp_path: Path) -> No
     await node.propose(b"1")
     await crash(node)
 
-    edited = node_of(wallet(1, accepts=lambda *_: False), tmp_path / "node")
+    edited = node_of(wallet(1, accepts=lambda *_: False), tmp_path / "node", accept=1)
     async with edited, serving(Monitoring(edited)) as port:
         shown = await page_in_browser(f"http://127.0.0.1:{port}/", tmp_path)
 

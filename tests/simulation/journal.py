@@ -9,7 +9,8 @@ from simulation.promises import Promise
 from simulation.workload import Workload, in_session
 from simulation.world import current, dice
 
-from dengine_sm import SimpleStateMachine, StateDivergenceError
+from dengine_sm import SimpleStateMachine
+from dengine_sm.node._versions.refusals import OutvotedError
 
 
 def _compute():
@@ -148,14 +149,13 @@ class Journal(Workload):
         await asyncio.sleep(5)
         await services[0].call(lambda node: node.propose(b"differ"))
         await asyncio.sleep(15)
-        for one in services:
-            Promise.ANSWER_ALARM.check(one.node._core.shared.divergence and not one.failure)
+        failures = [one.failure and type(one.failure) for one in services]
+        Promise.MINORITY_STOPS.check(failures == [None, OutvotedError, None], failures)
 
-        if self.releases[0].has_reproducible_snapshots:
-            await services[0].call(lambda node: node.take_snapshot())
-            await asyncio.sleep(5)
-            failures = [one.failure and type(one.failure) for one in services]
-            Promise.MINORITY_STOPS.check(failures == [None, StateDivergenceError, None], failures)
+        lines = await _lines_on(services[0].host)
+        services[1].end()
+        await services[1].host.start()
+        Promise.SAME_STATE.check(await _lines_on(services[1].host) == lines, "after the vote")
 
 
 class Upgrade(Journal):

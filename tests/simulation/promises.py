@@ -27,7 +27,6 @@ class Promise(Enum):
     OTHERS_GO_ON = "a host that fails again just after an outage pauses the others for under 2 s"
     CUT_OFF = "a node that cannot reach the log reports that"
     LOSS_STOPS = "a node stops if the servers have lost a record that it has read"
-    ANSWER_ALARM = "hosts that answer differently raise an alarm, and keep serving"
     MINORITY_STOPS = "of replicas that differ, the minority stops"
     DEPLOY = "a rolling deploy takes effect, and keeps every value"
     NOT_LOCKED_OUT = "an outage locks out no host that reconnects within 10 s"

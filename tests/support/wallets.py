@@ -1,6 +1,7 @@
 """The versions of a custom machine that sums amounts. From version 2 on, it rejects large ones."""
 
 import json
+import re
 
 from dengine_sm import (
     ApplyResult,
@@ -75,9 +76,14 @@ def wallet(version, survives=Survives.NOTHING, **members):
     return type("Wallet", (Wallet,), {**declared, "survives": survives, **members})
 
 
-def node_of(machine, path, log="embedded", role=DEFAULT_ROLE, **sections):
-    config = NodeConfig(node=NodeSection(data_dir=path), **sections)
+def node_of(machine, path, log="embedded", role=DEFAULT_ROLE, accept=0, **sections):
+    config = NodeConfig(node=NodeSection(data_dir=path, accept_replay_until=accept), **sections)
     return build_as(role, NodeBuilder(config).state_machine(machine).commit_log(log))
+
+
+def accepted_index(error):
+    """Return the value of `accept_replay_until` that a refusal prints."""
+    return int(re.search(r"accept_replay_until = (\d+)", str(error))[1])
 
 
 async def rows(node):

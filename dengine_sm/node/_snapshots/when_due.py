@@ -15,10 +15,6 @@ processes with its format only in these cases:
 - The node runs in a script, which would otherwise publish the whole state each time it runs. A
   process counts as a script if it does not belong to the service, has joined running hosts within
   the last minute, and would save only its own commands.
-
-Once hosts have given different answers to a command, the newest snapshot may have a wrong state. So
-a host that has seen such a difference never leaves its snapshot to a worker, because the worker
-would load the newest snapshot. And the last host to stop always publishes its state.
 """
 
 from __future__ import annotations
@@ -58,7 +54,7 @@ class Reason(Enum):
     """Why a snapshot is due."""
 
     REQUIRED = auto()
-    """A change of version needs a snapshot, which this node has yet to take or to upload."""
+    """A change of version or a won vote needs a snapshot, which this node has yet to upload."""
     SPACE = auto()
     """The log's store is full, or the records since the last snapshot take a third of its room."""
     LOST = auto()
@@ -81,10 +77,6 @@ class Reason(Enum):
     """A custom machine's node is stopping with commands that are in no published snapshot yet. The
     node takes the snapshot only if no other host proves to be alive.
     """
-    DIFFERING_ANSWERS = auto()
-    """The last host stops after hosts have answered differently. The newest snapshot may be from a
-    wrong host, so this host replaces it with its own state.
-    """
 
 
 class Serving(NamedTuple):
@@ -100,8 +92,8 @@ class Serving(NamedTuple):
     """
     snapshot_bytes: int
     is_required: bool
-    """Whether a custom machine's version has changed, and this node has not taken the snapshot of
-    that change, or has failed to upload it.
+    """Whether a custom machine's version has changed, or this host has won a vote, and this node
+    has not taken the snapshot after that, or has failed to upload it.
     """
     is_shared: bool
     first_index: int
@@ -181,7 +173,6 @@ class Leaving(NamedTuple):
     """
     run_s: float
     """The time since this node has started."""
-    answers_differ: bool
 
 
 def why_due(facts: Serving | Handover | Stopping | Leaving) -> Reason | None:
@@ -232,7 +223,7 @@ def _why_due_when_leaving(facts: Leaving) -> Reason | None:
     is_all_saved = facts.applied_index <= facts.saved_index
     is_last_host = not facts.hosts
     if is_all_saved:
-        return Reason.DIFFERING_ANSWERS if facts.answers_differ and is_last_host else None
+        return None
 
     are_others_alike = all(facts.hosts) and all(facts.workers)
     if not are_others_alike:

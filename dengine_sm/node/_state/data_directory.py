@@ -81,6 +81,11 @@ _RESTORING = "RESTORING"
 OPTIONS = ".options"
 DIVERGED = ".diverged"
 """The name of the file that records a diverged state."""
+_NO_PLACE = "", 0, 0
+"""The boot id, device and inode in the record of a state that holds an unconfirmed replay.
+
+Every release rebuilds an open state that is not in its recorded place.
+"""
 
 
 @attrs.frozen
@@ -418,6 +423,7 @@ class DataDirectory:
         status = path.stat()
         return Files(
             has_identity=not lacks_identity,
+            has_unconfirmed_replay=(record.boot_id, record.device, record.inode) == _NO_PLACE,
             was_closed=bool(record.was_closed),
             is_in_place=(status.st_dev, status.st_ino) == (record.device, record.inode),
             is_same_boot=bool(record.boot_id) and record.boot_id == _boot_id(),
@@ -430,8 +436,7 @@ class DataDirectory:
         """
         with suppress(OSError, StorageError):
             if (record := _read_record(self.path)) and record.boot_id and not record.was_closed:
-                status = (self.path / record.name).stat()
-                place = _boot_id(), status.st_dev, status.st_ino
+                place = _place_of(self.path / record.name)
                 return place == (record.boot_id, record.device, record.inode)
         return False
 
@@ -490,14 +495,26 @@ class DataDirectory:
             return delete()
 
     def use_state(
-        self, path: Path, backend: str, format: str = "", sessions: bytes = b"", opened_by: str = ""
+        self,
+        path: Path,
+        backend: str,
+        format: str = "",
+        sessions: bytes = b"",
+        opened_by: str = "",
+        *,
+        is_trusted: bool = True,
     ) -> None:
         """Record durably in the file STATE that the state at `path` is in use, and is open."""
-        status = path.stat()
-        place = _boot_id(), status.st_dev, status.st_ino
+        place = _place_of(path) if is_trusted else _NO_PLACE
         term, index = attrs.astuple(self.reached)
         record = _Record(path.name, backend, 0, *place, format, term, index, sessions=sessions)
         self._write(record if opened_by == format else attrs.evolve(record, opened_by=opened_by))
+
+    def set_trusted(self, is_trusted: bool) -> None:
+        """Record durably whether the open state may be reused after a crash; see `_NO_PLACE`."""
+        if (record := self._record) is not None:
+            boot_id, device, inode = _place_of(self.path / record.name) if is_trusted else _NO_PLACE
+            self._write(attrs.evolve(record, boot_id=boot_id, device=device, inode=inode))
 
     def expect(self, backend: str, format: str) -> None:
         """Record which backend and format a freshly restored directory is meant for.
@@ -604,6 +621,11 @@ def _read_record(data_dir: Path) -> _Record | None:
     if content:
         raise StorageFormatError(unknown_version(path, content), path=path)
     return None
+
+
+def _place_of(state: Path) -> tuple[str, int, int]:
+    status = state.stat()
+    return _boot_id(), status.st_dev, status.st_ino
 
 
 def _number_of(state: Path) -> int:

@@ -2,4 +2,5 @@
 
 versions.py          knows under which version of the machine each entry was written
 replayed_answers.py  notices that a replayed command gets another answer than before
+refusals.py          the errors of a node whose answers differ from those that callers have got
 """

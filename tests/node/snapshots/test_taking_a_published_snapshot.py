@@ -23,8 +23,8 @@ async def hosts(start, script):
 
 
 async def publish(taker, adopter):
-    """Commit a command, and let only `taker` take a snapshot after it."""
-    await taker.propose(b"1")
+    """Commit a command through `adopter`, and let only `taker` take a snapshot after it."""
+    await adopter.propose(b"1")
     snapshot = await core_of(taker).snapshotter.take(is_alone=True)
     await core_of(adopter).progress.wait_applied(snapshot.metadata.last_included.index)
     return snapshot.metadata

@@ -38,7 +38,6 @@ leaving = Leaving(
     workers=[],
     has_joined=False,
     run_s=0,
-    answers_differ=False,
 )._replace
 SCRIPT = {"hosts": [True], "has_joined": True}
 
@@ -87,14 +86,6 @@ TABLE = {
     "a script has commands of others": (leaving(**SCRIPT, received_index=11), Reason.STOP),
     "a canary": (leaving(hosts=[True], replayed_index=11), Reason.STOP_UNLESS_HOST_LIVES),
     "the last host has replayed": (leaving(replayed_index=11), Reason.STOP),
-    "the last host differs": (
-        leaving(saved_index=20, answers_differ=True),
-        Reason.DIFFERING_ANSWERS,
-    ),
-    "a differing host is not the last": (
-        leaving(saved_index=20, answers_differ=True, hosts=[True]),
-        None,
-    ),
 }
 
 

@@ -16,6 +16,7 @@ from dengine_sm import (
     NodeBuilder,
     NodeConfig,
     NotRunningError,
+    StateDivergenceError,
     Survives,
     after_commit,
     command,
@@ -279,5 +280,5 @@ async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_p
     edited = watched(1, Survives.NOTHING, accepts=lambda *_: False)
     role = Role(is_copy=True, original=tmp_path / "original")
 
-    async with quick_node(edited, tmp_path / "copy", role) as node:
-        assert "at position 1 " in node.status().replay_difference
+    with pytest.raises(StateDivergenceError, match="at position 1 "):
+        await quick_node(edited, tmp_path / "copy", role).start()

@@ -21,6 +21,7 @@ from dengine_sm import (
     NodeConfig,
     NotRunningError,
     SimpleStateMachine,
+    StateDivergenceError,
     Survives,
     command,
 )
@@ -375,7 +376,8 @@ async def test_started_hosts_know_of_each_other_and_compare_their_answers(host):
     await first.propose(b"1")
 
     assert await core_of(first).snapshotter.turns.has_other_host()
-    await until_async(lambda: core_of(first).log.divergence, interval_s=1)
+    with pytest.raises(StateDivergenceError, match="differently"):
+        await first.wait_stopped()
 
 
 async def test_a_started_host_measures_how_full_its_store_is(tmp_path):

@@ -387,7 +387,7 @@ async def test_a_rebuild_stops_comparing_the_answers_of_the_old_state(host):
     node = await host("a", watched())
     await node.propose(b"1")
     manager = core_of(node).manager
-    comparison = manager.custom.answers.with_hosts
+    comparison = manager.custom._with_hosts
     assert comparison.last == 1
 
     await manager.rebuild("a test", 1)

@@ -202,7 +202,7 @@ async def test_a_rebuild_at_a_start_does_not_let_reads_go_back(host, caplog):
 
 async def test_a_start_warns_of_the_replay_of_an_upgrade_that_has_ended_early(tmp_path, caplog):
     async with node_of(buffering(1), tmp_path) as node:
-        await node.propose_many([b"5000", b"7"])
+        await node.propose_many([b"500", b"7"])
         await kill(node)
     await start_until((Upgrade, "run"), on_disk(2), tmp_path)
     assert "replayed" not in caplog.text

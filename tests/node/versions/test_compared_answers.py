@@ -1,120 +1,25 @@
 """The hosts of a custom machine compare their answers through the shared log."""
 
 import asyncio
-from contextlib import AsyncExitStack
-from unittest.mock import AsyncMock
 
 import pytest
+from node.answering_hosts import Store, alarms, differing, exchange, metric_of, stopped_by_a_tie
+from node.answering_hosts import hosts as hosts
 from support.polling import until_async
-from support.tills import Dearer, Mistyped, Picky, Raised, Till, WithReset
-from support.virtual_time import VirtualStore
-from support.wallets import crash, node_of
+from support.tills import Dearer, Mistyped, Picky, Raised, WithReset
+from support.wallets import crash
 
-from dengine_sm import ProposalOutcomeUnknown
+from dengine_sm import ProposalOutcomeUnknown, StateDivergenceError
 from dengine_sm._admin.purge import purge
-from dengine_sm._base.codec import decode
 from dengine_sm.config import SnapshotSection
 from dengine_sm.log import _answer_exchange
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._records import pack_answers
-from dengine_sm.log.shared import SharedLog
-from dengine_sm.log.store import Place, StoreFullError, StoreUnavailableError
-from dengine_sm.node._core import NodeCore
+from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import DEFAULT_ROLE, Role
 from dengine_sm.node._snapshots.when_due import Reason
-from dengine_sm.server._monitoring import Monitoring
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
-
-
-class Store(VirtualStore):
-    refusal, refused, until_back, tails = None, 0, None, 0
-
-    async def read(self, after):
-        records = await super().read(after)
-        if self.until_back is None:
-            return records
-        await self.until_back()
-        self.until_back = None
-        return ()
-
-    async def tail(self, after):
-        self.tails += self.until_back is not None
-        return await super().tail(after)
-
-    async def append(self, key, kind, data, after):
-        if self.refusal and b"answers/1" in data:
-            self.refused += 1
-            raise self.refusal
-        if kind == "state":  # NATS stores it also after a place that was trimmed
-            after = Place(len(self.servers.records))
-        return await super().append(key, kind, data, after)
-
-
-class Hosts(AsyncExitStack):
-    """Their timers do not fire, so a test decides when each tells its answers."""
-
-    def __init__(self, directory):
-        super().__init__()
-        self.directory = directory
-
-    async def start(self, name, machine=Till, role=DEFAULT_ROLE, **sections):
-        log = SharedLog(self.directory / name / "log", Store(self.directory / "log"))
-        node = node_of(machine, self.directory / name, log, role, **sections)
-        return await self.enter_async_context(node)
-
-    def told(self):
-        servers = Store.logs[self.directory / "log"]
-        kept = servers.records[servers.trimmed :]
-        records = [decode(one.data) for one in kept if one.kind == "state"]
-        return [(*one[:2],) for _, kind, told in records if kind == "answers/1" for one in told]
-
-
-@pytest.fixture
-async def hosts(tmp_path, monkeypatch):
-    monkeypatch.setattr(_answer_exchange, "_TELL_S", 1e6)
-    async with Hosts(tmp_path) as hosts:
-        yield hosts
-
-
-async def exchange(*nodes):
-    """Let each node tell its answers in turn, and all of them read that."""
-    for node in nodes:
-        await node.wait_ready()
-        await core_of(node).manager.exchange._tell()
-    for node in nodes:
-        await node.wait_ready()
-
-
-def alarms(caplog):
-    return [one.getMessage() for one in caplog.records if "differently" in one.getMessage()]
-
-
-def differing(*nodes):
-    return [bool(one.status().divergence) for one in nodes]
-
-
-async def metric_of(node):
-    text = (await Monitoring(node)("GET", "/metrics", {}, b""))[2].decode()
-    return float(text.partition("\ndengine_sm_diverged ")[2].split()[0])
-
-
-@pytest.mark.slow
-async def test_each_host_logs_one_error_and_keeps_serving(hosts, caplog):
-    old, new = await hosts.start("old"), await hosts.start("new", Dearer)
-
-    for _ in range(2):
-        await old.propose_many([b"100", b"100"])
-        await exchange(old, new)
-
-    assert [one.levelname for one in caplog.records] == ["ERROR"] * 2
-    for node, text in zip((new, old), alarms(caplog), strict=True):
-        assert text.startswith(node.status().divergence)
-        assert all(word in text for word in ("/old", "/new", "indexes 1 to 2 ", "send one command"))
-        assert (await metric_of(node), node.status().ready) == (1, True)
-        assert (await node.describe_log())["divergence"] == node.status().divergence
-    assert [(await one.propose(b"1")).value for one in (old, new)] == [b"396", b"342"]
 
 
 @pytest.mark.slow
@@ -136,11 +41,11 @@ async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
 
     await old.propose(b"100")
 
-    await until_async(lambda: all(differing(old, new)))
+    await stopped_by_a_tie(old, new)
 
 
 @pytest.mark.slow
-async def test_a_command_that_is_sent_one_deploy_early_raises_the_alarm(hosts):
+async def test_a_command_that_is_sent_one_deploy_early_stops_the_hosts(hosts):
     old, new = await hosts.start("old"), await hosts.start("new", WithReset)
     await new.propose(b"100")
     await exchange(old, new)
@@ -149,7 +54,7 @@ async def test_a_command_that_is_sent_one_deploy_early_raises_the_alarm(hosts):
     await new.propose(b"refuse")
     await exchange(old, new)
 
-    assert differing(old, new) == [True, True]
+    await stopped_by_a_tie(old, new)
 
 
 @pytest.mark.slow
@@ -157,7 +62,7 @@ async def test_a_raised_version_raises_no_alarm(hosts, caplog):
     old = await hosts.start("old")
     await old.propose(b"100")
     await exchange(old)
-    await crash(old)
+    await old.stop()
 
     new = [await hosts.start(name, Raised) for name in ("old", "new")]
     await new[0].propose(b"100")
@@ -166,15 +71,15 @@ async def test_a_raised_version_raises_no_alarm(hosts, caplog):
     assert (alarms(caplog), len(hosts.told())) == ([], 2)
 
 
-async def test_a_host_that_a_command_stops_tells_the_answers_before_it(hosts, caplog):
+async def test_a_host_that_a_command_stops_tells_the_answers_before_it(hosts):
     old = await hosts.start("old")
     await old.propose_many([b"100", b"-30"])
     with pytest.raises(ProposalOutcomeUnknown):
         await old.propose(b"ten")
     await old.stop()
 
-    assert differing(await hosts.start("new", Picky)) == [True]
-    assert "indexes 1 to 2 " in alarms(caplog)[0]
+    with pytest.raises(StateDivergenceError, match="positions 1 to 2 "):
+        await hosts.start("new", Picky)
 
 
 @pytest.mark.slow
@@ -186,7 +91,8 @@ async def test_a_replay_from_a_snapshot_compares_the_commands_just_after_it(host
     await exchange(old)
     await crash(old)
 
-    assert "index 2 " in (await hosts.start("new", Dearer)).status().divergence
+    with pytest.raises(StateDivergenceError, match="position 2 "):
+        await hosts.start("new", Dearer)
 
 
 def advises_going_back(caplog):
@@ -248,57 +154,6 @@ async def test_hosts_that_all_raise_print_the_lines(hosts, caplog):
 
 
 @pytest.mark.slow
-async def test_the_last_host_to_stop_publishes_its_state_after_a_difference(hosts, caplog):
-    right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
-    await right.propose(b"100")
-    await exchange(right, wrong)
-    await wrong.stop()
-    await right.propose(b"refuse")
-    async with await hosts.start("backup", role=Role(is_temporary=True)) as tool:
-        assert await tool.query_bytes(b"") == b"90"
-        await core_of(tool).snapshotter.take(is_alone=True)
-
-    await right.stop()
-
-    assert await (await hosts.start("new")).query_bytes(b"") == b"99"
-    assert "could not publish" not in caplog.text
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("cls", "step", "error"),
-    [(SharedLog, "tell_duty", StoreFullError("full")), (NodeCore, "_finish", TimeoutError())],
-)
-async def test_a_host_that_cannot_publish_its_differing_state_keeps_it(
-    hosts, caplog, monkeypatch, cls, step, error
-):
-    right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
-    await right.propose(b"100")
-    await exchange(right, wrong)
-    await wrong.stop()
-    await right.propose(b"refuse")
-    monkeypatch.setattr(cls, step, AsyncMock(side_effect=error))
-
-    await right.stop()
-
-    assert "could not publish its state" in caplog.text
-    assert await (await hosts.start("right")).query_bytes(b"") == b"99"
-
-
-@pytest.mark.slow
-async def test_a_client_compares_but_tells_nothing(hosts):
-    host = await hosts.start("host")
-    client = await hosts.start("client", Dearer, Role(is_temporary=True))
-    await client.propose(b"100")
-
-    await exchange(client, host)
-    await client.stop()
-    await exchange(host)
-
-    assert (differing(host, client), hosts.told()) == ([False, True], [(1, 1)])
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("refusal", [StoreFullError("full"), StoreUnavailableError("away")])
 async def test_a_full_store_or_an_outage_only_delays_the_comparison(hosts, monkeypatch, refusal):
     old, new = await hosts.start("old"), await hosts.start("new", Dearer)
@@ -313,7 +168,7 @@ async def test_a_full_store_or_an_outage_only_delays_the_comparison(hosts, monke
     monkeypatch.setattr(Store, "refusal", None)
     await exchange(old, new)
 
-    assert differing(old, new) == [True, True]
+    await stopped_by_a_tie(old, new)
 
 
 @pytest.mark.slow

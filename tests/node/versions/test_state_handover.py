@@ -9,7 +9,7 @@ from node.snapshotting_nodes import start as start
 from support.polling import until_async
 from support.wallets import Wallet, crash, total, wallet
 
-from dengine_sm import DEngineError, SnapshotError, Survives
+from dengine_sm import DEngineError, SnapshotError, StateDivergenceError, Survives
 from dengine_sm.node import _upgrade as upgrade
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import when_due
@@ -54,7 +54,8 @@ async def test_a_withdrawn_canary_publishes_nothing_even_after_a_restart(start, 
     await service.propose(b"5000")
 
     for _ in range(2):
-        await (await start("canary", edited(survives), serves=True)).stop()
+        with suppress(StateDivergenceError):  # once the service has told its answer
+            await (await start("canary", edited(survives), serves=True)).stop()
 
     assert await published(service) == []
 

@@ -462,9 +462,9 @@ async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(
         await crash(old)
     roll_calls = calls_of("is_any_alive")
 
-    new = await host("new", in_memory(2))
+    new = await host("new", in_memory(2, accepts=lambda *_: True))
 
-    assert await rows(new) == [[1, "wallet/1"]]
+    assert await rows(new) == [[5000, "wallet/1"], [1, "wallet/1"]]
     assert len(roll_calls) == 1
     assert appended == [Change("wallet/1", "wallet/2")]
 
@@ -563,7 +563,7 @@ async def test_a_log_without_a_named_version_gets_the_old_one_before_the_entry(h
         await crash(await host("new", in_memory(1)))
         await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
 
-    new = await host("new", in_memory(2))
+    new = await host("new", in_memory(2, accepts=lambda *_: True))
 
     assert core_of(new).log.named_version() == "wallet/1"
 

@@ -68,6 +68,7 @@ async def test_a_replay_after_a_crash_names_both_versions_and_the_way_back(tmp_p
     async with node_of(wallet(1), data := tmp_path / "data") as node:
         await node.propose_many([b"5000", b"7"])
         await crash(node)
+    (data / ".answer-checksums").unlink()  # as after a power failure
 
     assert await run(wallet(2), data) == [[7, "wallet/1"]]
 

@@ -11,7 +11,7 @@ commands, and was never stopped.
 | `words`, `limited` | a shared log has the records `answers/1`, with and without values |
 | `files`, `lookalike` | the files of the snapshot have odd names |
 | `parcels` | many tasks were deleted together, between running and failed ones |
-| `differing` | a second host gave another answer, so the reader has to raise the alarm |
+| `differing` | a second host gave another answer, so the replay has to be accepted |
 | `raised`, `purged` | the log has the record `raised` or `erased` |
 | `earlier` | release 0.7.0 began the log |
 | `killed` | the process was killed after its last command |
@@ -22,17 +22,19 @@ The archive has a shared log in the same forms as that of 0.4.0.
 
 import json
 import os
+import re
 import sys
 import zlib
 from pathlib import Path
 
 import parcels
+import pytest
 import word_counts
 from parcels import Parcels, parcel
 from support.cli import cli
 from support.polling import until
 
-from dengine_sm import NodeConfig, connect
+from dengine_sm import NodeConfig, StateDivergenceError, connect
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection
 
 
@@ -60,12 +62,21 @@ def history(where):
     return f"{len(calls)} with the checksum {zlib.crc32(' '.join(calls).encode())}"
 
 
+def accept_after_refusal(config):
+    with pytest.raises(StateDivergenceError) as raised, connect(word_counts.Words, config).serve():
+        pass
+    variable, index = re.search(r"(DENGINE_SM__\w+)=(\d+)", str(raised.value)).groups()
+    os.environ[variable] = index
+
+
 def read_words(case, where):
     name, seen = case.split("-")[0].title(), {}
     has_answers = not case.endswith(("archive", "backup"))
     if has_answers:  # They are compared before a host can record them anew.
         names = [name, "Edited"] if name == "Words" else [name]
         seen["replays"] = {one: replay(one, where) for one in names}
+    if "differing" in case:
+        accept_after_refusal(config_of(case, where))
     word_counts.INSTALLED.clear()
     with connect(getattr(word_counts, name), config_of(case, where)).serve() as service:
         assert name == "Words" or word_counts.INSTALLED, "the snapshot was not used"

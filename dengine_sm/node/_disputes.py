@@ -1,0 +1,169 @@
+"""Stops the minority of the hosts whose answers differ, and all of them in a tie (NODE-12).
+
+`log/_answer_votes.py` describes the votes. The hosts that win publish a snapshot. Until then, a
+start is refused, because a host that has lost would agree with its own checksums.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+
+import attrs
+
+from dengine_sm.errors import CommitLogError, DEngineError
+from dengine_sm.log._abilities import ClusterLog
+from dengine_sm.log._answer_comparison import Told
+from dengine_sm.log._answer_exchange import AnswerExchange
+from dengine_sm.log._answer_votes import winner_of
+from dengine_sm.log._records import Activity
+from dengine_sm.node._commands.progress import Progress
+from dengine_sm.node._commands.proposer import Proposer
+from dengine_sm.node._replay_guard import ReplayGuard
+from dengine_sm.node._snapshots.snapshotter import Snapshotter
+from dengine_sm.node._state.machine_manager import MachineManager
+from dengine_sm.node._versions import refusals
+
+_VOTING_S = 3.0
+"""How long a node waits for the votes of the live hosts. A silent host counts for neither side."""
+_POLL_S = 0.05
+_RETRY_S = 0.5
+
+logger = logging.getLogger("dengine_sm.node")
+
+
+@attrs.define
+class Disputes:
+    """Takes part in the votes of a shared log, from the end of a node's start until its stop."""
+
+    _exchange: AnswerExchange
+    _log: ClusterLog
+    _guard: ReplayGuard
+    _manager: MachineManager
+    _progress: Progress
+    _proposer: Proposer
+    _snapshotter: Snapshotter
+    _spawn: Callable[[Coroutine[None, None, None]], object]
+    _has_vote: bool
+    """False for a temporary node and for a node on a copy, which follow the hosts' decision."""
+
+    async def run(self) -> None:
+        """Decide each dispute.
+
+        Raises:
+            AnswersDifferError: this node has lost.
+        """
+        exchange = self._exchange
+        while True:
+            await exchange.has_dispute.wait()
+            # The differences that a rebuild finds belong to its replay.
+            if self._manager.is_rebuilding:
+                await asyncio.sleep(_RETRY_S)
+                continue
+
+            try:
+                if exchange.votes.undecided:
+                    await self._decide()
+                elif exchange.differences:
+                    await self._open(exchange.differences[0])
+                else:
+                    exchange.has_dispute.clear()
+            except CommitLogError:  # the log reports its outage itself
+                await asyncio.sleep(_RETRY_S)
+
+    async def _open(self, rival: Told) -> None:
+        """Begin a vote on the range of a differing checksum, unless one has already begun."""
+        exchange = self._exchange
+        await self._log.read_barrier()
+        if exchange.votes.undecided or rival not in exchange.differences:
+            return
+
+        own = exchange.own_checksum(rival)
+        if own is None or rival.node in exchange.votes.outvoted:
+            exchange.differences.remove(rival)
+        elif self._has_vote and not self._guard.has_replayed(rival):
+            await exchange.vote(own, rival)
+        elif not await self._hosts_begin_a_vote():
+            # This node has answered none of a host's callers, so it stops only itself.
+            if not self._has_vote:
+                raise refusals.differing_client(own, {rival}, self._log.last_log_id)
+            await self._guard.confirm()
+            exchange.votes.hold_at_undecided()
+
+    async def _hosts_begin_a_vote(self) -> bool:
+        """Tell whether the hosts differ among themselves; this node applies nothing meanwhile."""
+        votes = self._exchange.votes
+        votes.held_at = self._progress.applied.index
+
+        deadline_s = time.monotonic() + _VOTING_S
+        while not votes.undecided and time.monotonic() < deadline_s:  # noqa: ASYNC110 - it is rare
+            await asyncio.sleep(_POLL_S)
+        return bool(votes.undecided)
+
+    async def _decide(self) -> None:
+        """Vote on the first undecided range, and count the votes."""
+        exchange = self._exchange
+        votes = exchange.votes
+        vote = votes.undecided[0]
+        await self._progress.wait_applied(vote.after)
+
+        own = exchange.own_checksum(vote.told)
+        if own is None:  # this node has loaded a snapshot in place of those entries
+            votes.close(vote.told)
+            return
+
+        if self._has_vote and own not in votes.on(own):
+            await exchange.vote(own)
+        await self._wait_for_votes(own)
+
+        cast = votes.on(own)
+        winner = winner_of(cast)
+        if winner != own.checksum:
+            if not self._has_vote:
+                raise refusals.differing_client(own, cast, self._log.last_log_id)
+            raise refusals.outvoted(own, cast, self._log.last_log_id, is_tie=winner is None)
+
+        votes.outvoted |= {told.node for told in cast if told.checksum != winner}
+        votes.close(own)
+        if self._has_vote:
+            self._report(refusals.dispute(own, cast))
+            self._spawn(self._publish())
+
+    async def _wait_for_votes(self, own: Told) -> None:
+        log = self._log
+        deadline_s = time.monotonic() + _VOTING_S
+        is_due = False
+        while not is_due:
+            # The time is taken before the log is read, so that a node which was frozen does not
+            # overlook the votes that have come in time.
+            is_due = time.monotonic() > deadline_s
+            live = await log.other_nodes()
+            await log.read_barrier()
+
+            duties = log.duties()
+            stopping = {node for node, duty in duties.items() if duty.activity == Activity.STOPS}
+            voters = {told.node for told in self._exchange.votes.on(own)}
+            if (live & duties.keys()) - stopping <= voters:
+                return
+            await asyncio.sleep(_POLL_S)
+
+    def _report(self, dispute: str) -> None:
+        self._exchange.show_difference(dispute)
+        logger.error(
+            "%s. This host is in the majority, so it serves on, and publishes its state. The "
+            "others stop, and load that state at their next start. Find out why they differ: a "
+            "rule may have changed without a new snapshot_format, or apply is not deterministic",
+            dispute,
+        )
+
+    async def _publish(self) -> None:
+        """Make a snapshot due after the votes; the schedule repeats it until it is published."""
+        while not self._progress.is_stopping:
+            with suppress(DEngineError):
+                result = await self._proposer.propose(b"")
+                self._snapshotter.required_index = result.index
+                return
+            await asyncio.sleep(_RETRY_S)

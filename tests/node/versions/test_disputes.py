@@ -1,0 +1,243 @@
+"""Of hosts whose answers differ, the minority stops, and in a tie all do."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from node.answering_hosts import Store, exchange, metric_of, stopped_by_a_tie
+from node.answering_hosts import hosts as hosts
+from support.polling import until_async
+from support.tills import Dearer, Till
+from support.wallets import crash, total, wallet
+
+from dengine_sm import DEngineError, StateDivergenceError, Survives
+from dengine_sm.log._answer_comparison import Told
+from dengine_sm.log._answer_votes import winner_of
+from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import Role
+from dengine_sm.node._state.data_directory import DIVERGED
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+CLIENT = Role(is_temporary=True)
+in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+
+
+def edited(survives):
+    return wallet(1, survives, accepts=lambda _, entry: int(entry.data) < 1000)
+
+
+async def outvoted(node):
+    with pytest.raises(StateDivergenceError, match="The majority publishes its state"):
+        await node.wait_stopped()
+
+
+async def published_index(node):
+    newest = await core_of(node).log.newest_published()
+    return newest.last_included.index if newest else 0
+
+
+async def until_published(node, after):
+    while await published_index(node) <= after:
+        await asyncio.sleep(0.1)
+
+
+def as_last_release(node):
+    """Make a host ignore all votes and differences, as a host of 0.14.0 does."""
+    exchange = core_of(node).manager.exchange
+    exchange._follower.decoder.on_vote = lambda vote: None
+    note = exchange._note
+    exchange._comparison._on_compared = lambda told, is_equal: is_equal and note(told, is_equal)
+    return node
+
+
+@pytest.mark.parametrize(
+    ("checksums", "expected"), [("112", 1), ("12", None), ("123", None), ("1123", 1), ("1", 1)]
+)
+def test_the_most_frequent_checksum_wins(checksums, expected):
+    votes = {Told(1, 1, int(one), True, str(host)) for host, one in enumerate(checksums)}
+
+    assert winner_of(votes) == expected
+
+
+@in_memory_and_on_disk
+@pytest.mark.parametrize("first_to_tell", [0, pytest.param(2, marks=pytest.mark.slow)])
+async def test_one_edited_host_of_three_stops_only_itself(hosts, survives, first_to_tell):
+    right = [await hosts.start(name, wallet(1, survives)) for name in "ab"]
+    wrong = await hosts.start("c", edited(survives))
+    await right[0].propose(b"5000")
+
+    await exchange([*right, wrong][first_to_tell])
+    await outvoted(wrong)
+    await until_published(right[0], after=1)
+
+    assert not (hosts.directory / "c" / DIVERGED).exists()
+    assert [await metric_of(node) for node in right] == [1, 1]
+    await right[1].propose(b"7")
+    restarted = await hosts.start("c", wallet(1, survives))
+    assert [await total(node) for node in (*right, restarted)] == [5007] * 3
+
+
+@pytest.mark.slow
+@in_memory_and_on_disk
+async def test_under_load_an_outvoted_host_saves_no_state_after_the_majority(hosts, survives):
+    async def write():
+        while True:
+            await right[0].propose(b"1")
+            await asyncio.sleep(0.3)
+
+    right = [await hosts.start(name, wallet(1, survives)) for name in "ab"]
+    silent = as_last_release(await hosts.start("silent", wallet(1, survives)))
+    wrong = await hosts.start("c", edited(survives))
+    await right[0].propose(b"5000")
+    writing = asyncio.create_task(write())
+
+    await exchange(right[0])
+    await outvoted(wrong)
+    await until_published(right[0], after=core_of(wrong).progress.applied.index)
+    writing.cancel()
+
+    restarted = await hosts.start("c", wallet(1, survives))
+    assert await total(restarted) == await total(silent) > 5000
+
+
+@in_memory_and_on_disk
+async def test_after_a_tie_the_accepted_host_gives_its_state_to_the_other(hosts, survives):
+    right = await hosts.start("right", wallet(1, survives))
+    wrong = await hosts.start("wrong", edited(survives))
+    await right.propose(b"5000")
+
+    await exchange(right)
+    index = await stopped_by_a_tie(wrong, right)
+
+    for name, machine in ("wrong", edited), ("right", edited), ("new", edited):
+        with pytest.raises(StateDivergenceError, match="no host has published its state since"):
+            await hosts.start(name, machine(survives))
+
+    # Its saved state counts, and not a replay, although it now has the edited code too.
+    accepted = await hosts.start("right", edited(survives), accept=index)
+    others = [await hosts.start(name, edited(survives)) for name in ("wrong", "new")]
+    await others[0].propose(b"7")
+    await exchange(accepted, *others)
+    assert [await total(node) for node in (accepted, *others)] == [5007] * 3
+
+
+@pytest.mark.slow
+async def test_a_snapshot_from_before_the_vote_does_not_settle_a_tie(hosts):
+    right, wrong = await hosts.start("right"), await hosts.start("wrong", Dearer)
+    await wrong.propose(b"100")
+    await wrong.stop()
+    index = await stopped_by_a_tie(right)
+
+    with pytest.raises(StateDivergenceError):
+        await hosts.start("wrong", Dearer)
+    await hosts.start("right", accept=index)
+
+    assert await (await hosts.start("wrong")).query_bytes(b"") == b"99"
+
+
+@pytest.mark.slow
+async def test_an_edited_host_beside_hosts_that_never_vote_stops_only_itself(hosts):
+    old = [as_last_release(await hosts.start(name)) for name in "ab"]
+    wrong = await hosts.start("c", Dearer)
+    await wrong.propose(b"100")
+
+    await exchange(wrong, *old)
+    await stopped_by_a_tie(wrong)
+
+    assert await published_index(old[0]) == 0
+    assert (await old[1].propose(b"1")).value == b"99"
+
+
+@pytest.mark.slow
+async def test_an_outvoted_host_that_never_stops_causes_one_vote(hosts):
+    right = [await hosts.start(name) for name in "ab"]
+    wrong = as_last_release(await hosts.start("c", Dearer))
+    await wrong.propose(b"100")
+    await exchange(wrong)
+    await until_published(right[0], after=1)
+    votes = hosts.told("votes/1")
+
+    await wrong.propose(b"100")
+    await exchange(wrong, *right)
+    await asyncio.sleep(10)
+
+    assert hosts.told("votes/1") == votes
+    assert await right[0].query_bytes(b"") == b"198"
+
+
+@pytest.mark.slow
+async def test_a_host_that_has_only_replayed_the_commands_stops_only_itself(hosts):
+    service = await hosts.start("service")
+    await service.propose(b"100")
+    canary = await hosts.start("canary", Dearer)
+
+    await exchange(service)
+
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+        await canary.wait_stopped()
+    assert (await service.propose(b"1")).value == b"99"
+
+
+@pytest.mark.slow
+async def test_an_edited_client_has_no_vote_and_stops_only_itself(hosts):
+    host = await hosts.start("host")
+    client = await hosts.start("client", Dearer, CLIENT)
+    await client.propose(b"100")
+
+    await exchange(client, host)
+
+    with pytest.raises(StateDivergenceError, match="This process is a client"):
+        await client.wait_stopped()
+    assert (hosts.told(), hosts.told("votes/1")) == ([(1, 1)], [])
+    assert (await host.propose(b"1")).value == b"99"
+
+
+@pytest.mark.slow
+async def test_a_client_that_agrees_with_the_majority_keeps_running(hosts):
+    wrong, *_ = [await hosts.start(*one) for one in (("a", Dearer), ("b", Till), ("c", Till))]
+    client = await hosts.start("client", Till, CLIENT)
+    await client.propose(b"100")
+
+    await exchange(wrong)
+    await outvoted(wrong)
+
+    assert (await client.propose(b"1")).value == b"99"
+
+
+@pytest.mark.slow
+async def test_a_vote_is_repeated_after_an_outage(hosts, monkeypatch):
+    async def append(self, key, kind, data, after):
+        if b"votes/1" in data and is_down:
+            refused.append(key)
+            raise StoreUnavailableError("away")
+        return await real_append(self, key, kind, data, after)
+
+    real_append, is_down, refused = Store.append, True, []
+    monkeypatch.setattr(Store, "append", append)
+    wrong, *right = [await hosts.start(*one) for one in (("a", Dearer), ("b",), ("c",))]
+    await wrong.propose(b"100")
+    await exchange(right[0])
+    await until_async(lambda: len({*refused}) > 1, timeout_s=100, interval_s=1)
+
+    is_down = False
+
+    await outvoted(wrong)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", [crash, lambda node: node.stop()], ids=["failure", "stop"])
+async def test_a_host_that_ends_during_a_vote_publishes_nothing(hosts, end):
+    right = [await hosts.start(name) for name in "ab"]
+    as_last_release(await hosts.start("silent"))
+    wrong = await hosts.start("c", Dearer)
+    await wrong.propose(b"100")
+    await exchange(right[0])
+    await until_async(lambda: core_of(wrong).manager.exchange.votes.undecided)
+
+    with suppress(DEngineError):
+        await end(wrong)
+    await until_published(right[0], after=1)
+
+    assert await (await hosts.start("c")).query_bytes(b"") == b"99"
