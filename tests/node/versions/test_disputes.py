@@ -11,9 +11,11 @@ from support.tills import Dearer, Till
 from support.wallets import crash, total, wallet
 
 from dengine_sm import DEngineError, StateDivergenceError, Survives
+from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import winner_of
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_votes
+from dengine_sm.log.store import Record, StoreUnavailableError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 from dengine_sm.node._state.data_directory import DIVERGED
@@ -50,6 +52,31 @@ def as_last_release(node):
     note = exchange._note
     exchange._comparison._on_compared = lambda told, is_equal: is_equal and note(told, is_equal)
     return node
+
+
+def decide_late(node):
+    """Make a host count the votes only after the others have published their snapshot."""
+    log = core_of(node).log
+    other_nodes = log.other_nodes
+
+    async def slowly():
+        await asyncio.sleep(10)
+        return await other_nodes()
+
+    log.other_nodes = slowly
+
+
+def test_a_chunk_ends_at_a_vote():
+    vote = pack_votes([Told(1, 1, 7, True, "a")])
+    commands = [("log", pack_commands(key, (0, 0), [b"1"])) for key in range(4)]
+    contents = [*commands[:2], ("state", vote), *commands[2:]]
+    records = [
+        Record(position=at, tag=0, kind=kind, data=data, stored_ms=0)
+        for at, (kind, data) in enumerate(contents, 1)
+    ]
+    decoder = RecordDecoder(Position(), 1, 1, "b", LogClock(SystemClock()), {})
+
+    assert [item.entries.last_id.index for item in decoder.read(records)] == [2, 4]
 
 
 @pytest.mark.parametrize(
@@ -90,13 +117,14 @@ async def test_under_load_an_outvoted_host_saves_no_state_after_the_majority(hos
     right = [await hosts.start(name, wallet(1, survives)) for name in "ab"]
     silent = as_last_release(await hosts.start("silent", wallet(1, survives)))
     wrong = await hosts.start("c", edited(survives))
+    decide_late(wrong)
     await right[0].propose(b"5000")
     writing = asyncio.create_task(write())
 
     await exchange(right[0])
     await outvoted(wrong)
-    await until_published(right[0], after=core_of(wrong).progress.applied.index)
     writing.cancel()
+    await right[0].wait_ready()
 
     restarted = await hosts.start("c", wallet(1, survives))
     assert await total(restarted) == await total(silent) > 5000
@@ -235,6 +263,8 @@ async def test_a_host_that_ends_during_a_vote_publishes_nothing(hosts, end):
     await wrong.propose(b"100")
     await exchange(right[0])
     await until_async(lambda: core_of(wrong).manager.exchange.votes.undecided)
+    await core_of(wrong).manager.exchange._tell()
+    assert hosts.told() == [(1, 1)]
 
     with suppress(DEngineError):
         await end(wrong)

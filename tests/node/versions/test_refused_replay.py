@@ -140,18 +140,24 @@ async def test_a_replay_leaves_no_checksums_against_the_right_code(place):
 
 
 @pytest.mark.slow
-async def test_a_new_host_saves_nothing_at_a_mark_before_the_checksums(tmp_path):
+async def test_a_new_host_saves_nothing_at_a_mark_before_the_checksums(tmp_path, monkeypatch):
+    async def read_one(self, after):
+        await asyncio.sleep(0.01)
+        return (await read(self, after))[:1]
+
     place = Place(tmp_path, is_shared=True)
     async with place.node(wallet(1)) as node:
         core = core_of(node)
         core.applier.skips_marks = True
         await node.propose(b"5000")
         await core.shared.request_snapshot()
-        for _ in range(300):  # more records than one read returns
+        for _ in range(30):
             await core.shared.announce_extra_mark()
         await core.manager.exchange._tell()
         await crash(node)
     shutil.rmtree(place.data)
+    read = Unsynced.read
+    monkeypatch.setattr(Unsynced, "read", read_one)
 
     await place.refusal(edited(Survives.NOTHING))
 
