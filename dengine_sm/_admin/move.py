@@ -28,7 +28,9 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.errors import CommitLogError, SnapshotError, StorageError
 from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
+from dengine_sm.node._state.carried_files import delete_notes
 from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_owner
+from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.snapshots import PublishedSnapshot
 
 _FADE_S = 8.0
@@ -150,6 +152,7 @@ def to_directory(
         staging_dir = data_dir / "move.tmp"
         with storage_errors(data_dir, "fill"):
             (data_dir / "STATE").unlink(missing_ok=True)
+            delete_notes(data_dir)
             # An interrupted move may have left these directories.
             for path in (staging_dir, directory.log, directory.snapshots):
                 remove_directory(path)
@@ -165,6 +168,8 @@ def to_directory(
             log.seal()
             _require_unused(log, log_range)  # a write may have come just before the seal
 
+            with suppress(FileNotFoundError):  # only commands that await a replay have checksums
+                (staging_dir / ANSWERS).rename(data_dir / ANSWERS)
             for name in _FILLED:
                 (staging_dir / name).rename(data_dir / name)
             remove_directory(staging_dir)

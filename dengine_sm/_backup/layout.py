@@ -31,10 +31,16 @@ Otherwise it is a CBOR list, with one item for each block of entries:
 Here, `count` consecutive entries share the same two times, in milliseconds. The last list says
 which of the block's commands are envelopes.
 
+A range of a custom machine also has the checksums of its answers, as one more run among the times:
+`["checksums/1", notes, 0]`. Its count is 0, so a reader that does not know it finds no entry in it,
+and a merge keeps it. Each note has 16 bytes, as in the file `.answer-checksums`, and begins with
+its log index. A range has only notes of its own entries, so they expire and are purged together.
+
 A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
 overlap. COPY counts the earlier uploads of the same snapshot, and the highest copy is read. The
 `settings` of a backup mark are the writer's retention and a digest of its schema, for
-`auto_restore`. They have an `interval_s` if the writer hands the backup over.
+`auto_restore`. They have an `interval_s` if the writer hands the backup over, and `options` with
+the bytes of its file `.options` if it has one.
 
 A restored directory opens a new branch, and so does a writer that has purged entries before it
 uploaded them. `auto_restore` first creates a fence: a branch without a parent or objects, which
@@ -57,6 +63,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
+from struct import Struct
 from typing import Any, NamedTuple
 
 import attrs
@@ -75,6 +82,8 @@ _INLINE_BYTES = 12 << 20
 target takes objects of at most 16 MiB.
 """
 _BLOCK_ENTRIES = 1000
+_CHECKSUMS = "checksums/1"
+_NOTE = Struct("<Q8s")
 _HEAD = f"{FORMAT}\n".encode()
 _READABLE = (_HEAD, b"backup/1\n")
 _NAME = re.compile(r"([a-z]+)/([0-9]{8})(?:/([0-9]{20})(?:-([0-9a-f]+)(/[0-9]{8})?)?)?")
@@ -166,7 +175,7 @@ class Mark:
     settled: int = 0
     """The log index up to which the branch's ranges are final, and are not merged again."""
     settings: dict[str, Any] = attrs.field(factory=dict)
-    """The settings that the writer's node passes on to a node that starts with `auto_restore`."""
+    """The settings that the writer's node passes on to a restored directory."""
 
 
 class Range(NamedTuple):
@@ -438,18 +447,25 @@ def _fields(value: Any) -> Any:
     }
 
 
-def encode_range(blocks: Iterable[EntryBlock]) -> bytes:
-    """Encode consecutive blocks of log entries as one range; times are run-length encoded."""
-    return encode(
-        [
-            (
-                block.term,
-                [(*times, len(list(run))) for times, run in groupby(block.times)],
-                block.payloads,
-                envelopes_in(block.payloads),
-            )
-            for block in blocks
-        ]
+def encode_range(blocks: Iterable[EntryBlock], notes: bytes = b"") -> bytes:
+    """Encode consecutive blocks of log entries, and the notes of their answers, as one range."""
+    rows = []
+    for block in blocks:
+        runs: list[object] = [(*times, len(list(run))) for times, run in groupby(block.times)]
+        if notes and not rows:
+            runs.append((_CHECKSUMS, notes, 0))
+        rows.append((block.term, runs, block.payloads, envelopes_in(block.payloads)))
+    return encode(rows)
+
+
+def notes_in(content: bytes, first: int, last: int | None = None) -> bytes:
+    """Return the notes that a range has of the answers to the entries `[first, last]`."""
+    runs = (run for _, block_runs, _, _ in decode_prefix(content) for run in block_runs)
+    notes = b"".join(packed for label, packed, _ in runs if label == _CHECKSUMS)
+    return b"".join(
+        _NOTE.pack(index, checksums)
+        for index, checksums in _NOTE.iter_unpack(notes)
+        if first <= index and (last is None or index <= last)
     )
 
 
@@ -459,14 +475,14 @@ def join_ranges(contents: Iterable[bytes]) -> bytes:
 
 
 def write_range(
-    target: BackupTarget, branch: int, blocks: list[EntryBlock]
+    target: BackupTarget, branch: int, blocks: list[EntryBlock], notes: bytes = b""
 ) -> tuple[bytes, list[str]]:
     """Upload log entries as one range, which is split into several parts if it is large.
 
     The result is the encoded range, and the names of its parts, if any.
     """
     first_index = blocks[0].first_index
-    content = encode_range(blocks)
+    content = encode_range(blocks, notes)
     names: list[str] = []
     stored = content
     if len(content) > _INLINE_BYTES:

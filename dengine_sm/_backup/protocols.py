@@ -48,6 +48,13 @@ class ShippedNode(Protocol):
         """The log indexes of the latest consecutive heartbeats: entries with only a time."""
 
     @property
+    def applied_index(self) -> int:
+        """The last log index that the node has applied; it has acknowledged no later entry."""
+
+    def answer_notes(self, first: int, last: int) -> bytes:
+        """Return the stored checksums of a custom machine's answers to `[first, last]`."""
+
+    @property
     def newest_snapshot(self) -> PublishedSnapshot | None: ...
 
     async def take_snapshot(self) -> PublishedSnapshot: ...

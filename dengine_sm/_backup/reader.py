@@ -31,7 +31,7 @@ from dengine_sm._backup.downloads import Downloads
 from dengine_sm._backup.protocols import RealClock
 from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget
 from dengine_sm._backup.targets import open_target
-from dengine_sm._base.format_names import check_known
+from dengine_sm._base.format_names import check_known, is_built_in
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._locations.parsing import no_backup
 from dengine_sm.backup import BackupTarget, ObjectMissingError
@@ -112,6 +112,8 @@ class InContinuousBackup:
         self.name = target.name
         self.report: Callable[[int], object] = lambda _: None
         """Is called with the size of each part that `snapshot` downloads."""
+        self._on_notes: Callable[[bytes], None] | None = None
+        self._last_noted: int | None = None
         names = self._target.list("")
         self._target = RetryingTarget(target, RealClock(), lambda: READ_S, time.sleep)
         self._downloads = Downloads(self._target, scratch)
@@ -225,6 +227,31 @@ class InContinuousBackup:
             span for span in self._spans if span.branch.start.index < index or span.snapshots
         ]
         return (contributing[-1] if contributing else self._spans[0]).branch.number
+
+    def settings_of(self, number: int) -> dict[str, Any] | None:
+        """Return the settings in a branch's newest backup mark; None if it has no readable one."""
+        ends = self._listings[number].ends
+
+        # A live writer may have replaced the backup mark that was listed.
+        for _ in range(3 if ends else 0):
+            with suppress(*LOST):
+                return layout.read_mark(self._target, number, ends[-1]).settings
+            listings = layout.list_branches(self._target, f"ends/{number:08}/")
+            ends = listings[number].ends if listings else ends
+        return None
+
+    def options_file(self, index: int | None = None) -> bytes:
+        """Return the bytes of the writer's file `.options`; empty if it had none.
+
+        This is the latest file of the branch that has the log index `index`, by default of the last
+        branch. A branch on which no node has started yet has the file of its parent.
+        """
+        for span in reversed(self._spans):
+            is_later = index is not None and span.branch.start.index > index
+            if not is_later and (settings := self.settings_of(span.branch.number)) is not None:
+                content: bytes = settings.get("options", b"")
+                return content
+        return b""
 
     def starts(self) -> list[LogId]:
         """Return the states from which the log can be replayed, oldest first.
@@ -354,6 +381,22 @@ class InContinuousBackup:
             raise SnapshotCorruptionError(str(error)) from error
         return None
 
+    @contextmanager
+    def passing_notes(
+        self, on_notes: Callable[[bytes], None], last: int | None = None
+    ) -> Iterator[None]:
+        """Within the block, pass on the checksums of a custom machine's answers too.
+
+        Before `blocks` yields the entries of a range, it calls `on_notes` with their notes, up to
+        the log index `last`.
+        """
+        self._on_notes = None if is_built_in(self.format) else on_notes
+        self._last_noted = last
+        try:
+            yield
+        finally:
+            self._on_notes = None
+
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the log entries after the entry `start`."""
         last = start.index
@@ -410,11 +453,17 @@ class InContinuousBackup:
                     continue
                 blocks = layout.decode_range(content, log_range.first)
                 if blocks[-1].last_id.index >= index:
+                    self._pass_notes(content, span, index)
                     return blocks
                 errors[log_range] = None
 
         missing = f"{self.name}: the object {layout.range_name(number, index)} is missing"
         raise next(filter(None, errors.values()), ObjectMissingError(missing))
+
+    def _pass_notes(self, content: bytes, span: Span, first: int) -> None:
+        if self._on_notes is not None:
+            limits = [limit for limit in (span.fork, self._last_noted) if limit is not None]
+            self._on_notes(layout.notes_in(content, first, min(limits, default=None)))
 
     def _from(self, span: Span, one: layout.Range | None) -> Iterator[str]:
         """Yield the names of the range `one` and of the span's later ranges, to download ahead."""

@@ -3,6 +3,10 @@
 A round is one call of `Rounds.run`, which uploads the log entries that the backup lacks. A log
 range is an object with consecutive entries. A successor is a node that takes the backup over from
 this node.
+
+An uploaded range never changes, and has the checksums of a custom machine's answers. So a round
+leaves the entries that such a machine has not answered yet to the next round. No caller has been
+told of their commit. Only the last round, at a stop or a handover, uploads them too.
 """
 
 from __future__ import annotations
@@ -41,6 +45,9 @@ SILENT_S = 10.0
 _TASKS_SHARE = 0.2
 """A node that takes a backup over waits `handover_s` for the old node's last commits. The old node
 gives its running tasks this fraction of that time to finish.
+"""
+_ANSWERS_SHARE = 0.2
+"""The fraction of the same time for which the old node waits for a custom machine's last answers.
 """
 _APPEND_POLL_S = 0.002
 
@@ -294,8 +301,9 @@ class Rounds:
         if not self._errors:
             self._remember(behind_since_ms=0)
 
-    def _copy_log(self, writer: BranchWriter) -> None:
-        for end in writer.ship(self.known):
+    def _copy_log(self, writer: BranchWriter, *, is_last: bool = False) -> None:
+        takes_all = is_last or self.is_stopping or is_built_in(self.format)
+        for end in writer.ship(self.known, None if takes_all else self._node.applied_index):
             self.reached = end
             self._progress()
 
@@ -339,12 +347,27 @@ class Rounds:
         while gate.appends:  # these commands will be acknowledged, so the backup needs them
             self.pause(_APPEND_POLL_S)
         if not writer.is_closed:
-            self._copy_log(writer)
+            self._wait_for_answers()
+            self._copy_log(writer, is_last=True)
             if writer.is_restorable:  # otherwise a successor restores an earlier branch
                 # A stopping node takes no further snapshot. It has either taken one by now, or has
                 # left that to the next primary worker. So it can only offer a stored snapshot.
                 can_offer = not self.is_stopping or self._stored_snapshot(writer.end) is not None
                 writer.close(offers_snapshot=self.hands_over_state and can_offer)
+
+    def _wait_for_answers(self) -> None:
+        """Give a custom machine a moment to answer the last entries, before they are uploaded.
+
+        A longer wait could lose these commits. If the machine is slower, they are uploaded without
+        their checksums, and the last snapshot keeps the successor from replaying them.
+        """
+        if self.is_stopping or not self.hands_over_state:
+            return
+
+        last = self._node.log.last_log_id.index
+        deadline_s = self._clock.now() + _ANSWERS_SHARE * handover_s(self._interval_s)
+        while self._node.applied_index < last and self._clock.now() < deadline_s:
+            self.pause(_APPEND_POLL_S)
 
     @property
     def hands_over_state(self) -> bool:
@@ -376,6 +399,8 @@ class Rounds:
         source = Source(log_dir, self.note, self.format, last, self._new_start, self._node.settings)
         if self._node.gate:
             source = attrs.evolve(source, interval_s=self._interval_s)
+        if not is_built_in(self.format):
+            source = attrs.evolve(source, answer_notes=self._node.answer_notes)
 
         now_ms = int(self._clock.wall() * 1000)
         writer = self.writer = BranchWriter.open(self.target, source, self._branch, now_ms)

@@ -292,7 +292,7 @@ class Keeper:
         """Delete all history before the snapshot at `index` in this branch.
 
         A merged range that has entries on both sides of the index is rewritten without the older
-        entries.
+        entries and the checksums of their answers.
         """
         listing = self._catalog.listings[self._number]
         known = self._rounds.known
@@ -305,10 +305,13 @@ class Keeper:
             if log_range.last and log_range.first <= index
         ]
         if straddling:
-            blocks = layout.read_range(self._target, self._number, *straddling[0])
+            name = layout.range_name(self._number, *straddling[0])
+            whole, _ = layout.read_content(self._target, name)
+            blocks = layout.decode_range(whole, straddling[0].first)
             later = [block[max(0, index + 1 - block.first_index) :] for block in blocks]
             rest = layout.Range(index + 1, straddling[0].last)
-            content = layout.encode_range(map(EntryBlock.of, filter(None, later)))
+            notes = layout.notes_in(whole, rest.first)
+            content = layout.encode_range(map(EntryBlock.of, filter(None, later)), notes)
             if rest not in listing.merged or not known.extent(self._target, self._number, rest):
                 known.create(self._target, self._number, rest, content)
             listing.merged = sorted({*listing.merged, rest} - {*straddling})

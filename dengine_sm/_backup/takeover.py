@@ -12,7 +12,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing
 from functools import partial
 from pathlib import Path
 from threading import Event
@@ -21,7 +21,6 @@ from typing import Any, NoReturn
 import attrs
 
 from dengine_sm._backup import layout
-from dengine_sm._backup.catalog import LOST
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, place_of, read_note, takeover_note, write_note
 from dengine_sm._backup.protocols import BackupClock, RealClock
@@ -150,19 +149,14 @@ class Takeover:
         before it accepts commands, so the nodes of later branches have accepted none. The result is
         `(0, {})` if no backup mark is readable.
         """
-        target = self._target
-        for number, listing in reversed(self._backup.catalog.listings.items()):
-            ends = listing.ends
-            if not ends:
-                continue
-
-            # A live writer may have replaced the backup mark that was listed.
-            for _ in range(3):
-                with suppress(*LOST):
-                    return number, layout.read_mark(target, number, ends[-1]).settings
-                listings = layout.list_branches(target, f"ends/{number:08}/")
-                ends = listings[number].ends if listings else ends
+        for number in reversed(self._backup.numbers):
+            if (settings := self._backup.settings_of(number)) is not None:
+                return number, settings
         return 0, {}
+
+    def passing_notes(self, on_notes: Callable[[bytes], None]) -> AbstractContextManager[None]:
+        """Within the block, call `on_notes` with the checksums of the restored entries' answers."""
+        return self._backup.passing_notes(on_notes)
 
     def may_have_writer(self) -> bool:
         """Tell whether the backup's writer may still be serving, which a takeover would end."""

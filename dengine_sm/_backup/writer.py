@@ -14,6 +14,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -116,6 +117,10 @@ class Source:
     """The seconds between two polls for a node that wants to take the backup over; 0 if this node
     has no `auto_restore`.
     """
+    answer_notes: Callable[[int, int], bytes] | None = None
+    """Returns the checksums of the answers to the entries `[first, last]`; None for a built-in
+    machine.
+    """
 
 
 class BranchWriter:
@@ -139,15 +144,19 @@ class BranchWriter:
         self.snapshot = max(found.snapshots, default=0)
         """The index of the branch's newest snapshot; 0 if it has none."""
         self._tail = Tail(self.log, end, has_node=True)
+        self._held_back: list[EntryBlock] = []
+        """The entries that the last `ship` has read, and has left for the next."""
         self._ends = found.ends
 
         self.settled = 0
         if self._ends:
             mark = self._read_mark()
             self.settled = min(mark.settled, self.end)
-            if source.interval_s not in (0, mark.settings.get("interval_s")):
+            has_new_interval = source.interval_s not in (0, mark.settings.get("interval_s"))
+            has_new_options = source.settings().get("options") != mark.settings.get("options")
+            if has_new_interval or has_new_options:
                 # The backup mark is rewritten, because its interval tells a successor how long to
-                # wait.
+                # wait, and a restore takes the options from it.
                 target.delete(layout.end_name(branch.number, self._ends.pop()))
                 self.mark()
         else:
@@ -250,14 +259,15 @@ class BranchWriter:
         """The log index of the branch's newest backup mark."""
         return self._ends[-1]
 
-    def ship(self, known: KnownRanges) -> Iterator[int]:
+    def ship(self, known: KnownRanges, last: int | None = None) -> Iterator[int]:
         """Upload the synced log entries that the branch lacks, as one or more log ranges.
 
         After each upload, this adds the range to `known`, and yields the range's last log index.
+        Entries after the log index `last` are left for a later call.
         """
         blocks: list[EntryBlock] = []
         size_bytes = 0
-        for block in self._tail.read():
+        for block in self._read_up_to(last):
             if block.first_index != (blocks[-1].last_id.index if blocks else self.end) + 1:
                 raise PurgedError(f"{self.log}: an entry before {block.first_index} is missing")
             blocks.append(block)
@@ -270,14 +280,28 @@ class BranchWriter:
         if blocks:
             yield self._append(blocks, known)
 
+    def _read_up_to(self, last: int | None) -> Iterator[EntryBlock]:
+        earlier, self._held_back = self._held_back, []
+        for block in chain(earlier, self._tail.read()):
+            if last is None or block.last_id.index <= last:
+                yield block
+                continue
+
+            count = max(0, last + 1 - block.first_index)
+            self._held_back.append(EntryBlock.of(block[count:]))
+            if count:
+                yield EntryBlock.of(block[:count])
+
     def _append(self, blocks: list[EntryBlock], known: KnownRanges) -> int:
         first = blocks[0].first_index
         number = self.branch.number
         name = layout.range_name(number, first)
         # An earlier range of this name may have vanished.
         known.forget(name)
-        content, parts = layout.write_range(self._target, number, blocks)
-        self.end = blocks[-1].last_id.index
+        last = blocks[-1].last_id.index
+        notes = self._source.answer_notes(first, last) if self._source.answer_notes else b""
+        content, parts = layout.write_range(self._target, number, blocks, notes)
+        self.end = last
         known.add(name, Extent(first, self.end, len(content), parts), content)
         return self.end
 

@@ -235,9 +235,9 @@ async def test_a_snapshot_that_reads_back_damaged_covers_nothing(data, target, f
 
 
 async def test_the_configured_interval_spaces_the_shipments(data, target, clocks, monkeypatch):
-    def timed(target, branch, blocks):
+    def timed(*arguments):
         times_s.append(clocks[-1].now())
-        return write_range(target, branch, blocks)
+        return write_range(*arguments)
 
     times_s, write_range = [], layout.write_range
     monkeypatch.setattr(layout, "write_range", timed)
