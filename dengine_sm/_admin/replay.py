@@ -2,15 +2,19 @@
 
 A shared log has checksums of the answers that its hosts have reported, each for about a second of
 commands. A data directory has a note with the checksum of the answer for each of its latest
-entries. The replay changes neither the log nor the directory.
+entries, and a continuous backup has such notes beside its entries. The replay changes none of them.
+
+The replay also takes the commands of each earlier version that the code lists as readable. Once a
+snapshot of a later version has those commands, no node replays them again, so the code need not
+keep their rules. They are then replayed by themselves, and are left out if their answers differ.
 """
 
 from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import cache, partial
 from itertools import chain
 from pathlib import Path
@@ -18,20 +22,23 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._admin.recover import scratch_for
-from dengine_sm._base.format_names import as_declared, other_machine, without_version
+from dengine_sm._backup.reader import InContinuousBackup, despite_expiry
+from dengine_sm._base.format_names import as_declared, is_older, other_machine, without_version
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.short_traceback import one_line
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._capabilities import Capabilities
+from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import NO_START, InDirectory, first_format, read_errors
+from dengine_sm._history.source import NO_START, InDirectory, Source, first_format, read_errors
 from dengine_sm._loader.source import MachineSource, install_into
+from dengine_sm._locations.parsing import Location
 from dengine_sm._traits import traits_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import ApplyResult, LogId, StateMachine
 from dengine_sm.entries import EntryBlock
-from dengine_sm.errors import ConfigError, SnapshotError, StorageError
+from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageFormatError
 from dengine_sm.files import make_directory, storage_errors
 from dengine_sm.log._answer_comparison import (
     NO_COMMAND,
@@ -42,6 +49,7 @@ from dengine_sm.log._answer_comparison import (
     checksums_of,
 )
 from dengine_sm.log._version_entries import split_by_version
+from dengine_sm.node._state.carried_files import write_notes
 from dengine_sm.node._state.failed_command import FailedCommand
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions.replayed_answers import ANSWERS, StoredNotes, is_same_answer
@@ -72,7 +80,13 @@ class Replayed:
     """
     difference: Told | None = None
     """The first range of log entries whose recorded answers differ from the replayed answers, or
-    None. Its `node` is the node that recorded the answers; it is empty for a log in a directory.
+    None. Its `node` is the node that recorded the answers; it is empty unless the log is shared.
+    """
+    earlier_version: str = ""
+    """The version that has given the answers of `difference`, if that is not the tested code's."""
+    left_out_until: int = 0
+    """The log index up to which the commands of earlier versions were left out, because the code
+    does not answer them as those versions did; 0 if none were left out for that reason.
     """
     next_snapshot: int = 0
     """The index of the first retained snapshot after `difference`; 0 if there is none."""
@@ -83,23 +97,33 @@ class Replayed:
     commands. Nothing was replayed in that case. Otherwise it is empty.
     """
 
+    def add_counts(self, other: Replayed) -> None:
+        """Count the commands of another replay too."""
+        self.replayed += other.replayed
+        self.without_value += other.without_value
+        self.compared += other.compared
+        self.has_compared_value |= other.has_compared_value
+
 
 def replay_answers(
-    where: Path | NodeConfig,
+    where: Location | NodeConfig,
     source: MachineSource,
     since: Moment | None,
     report: Callable[[int], object],
+    branch: int | None = None,
 ) -> Replayed:
     """Replay the retained log in a temporary directory, and compare the answers.
 
     This must not be called in a running event loop.
 
     Args:
-        where: a data directory, in use or not, or the configuration of a shared log.
+        where: a data directory, in use or not; a continuous backup; or the configuration of a
+            shared log.
         source: constructs the machine whose code is tested.
         since: the first command to compare. The replay begins at the last snapshot up to that
             point, or at a later snapshot if the code cannot replay the earlier commands.
         report: gets the size of the commands that were replayed.
+        branch: the branch of a continuous backup; None for the current branch.
 
     Raises:
         ConfigError: the code is no custom state machine, or not the one of this data.
@@ -118,37 +142,153 @@ def replay_answers(
             "change that of the service; keep it in the instance, or in its directory"
         )
 
-    versions = Versions(sample, None)
-    with scratch_for(source) as scratch, read_errors():
-        if isinstance(where, Path):
-            with storage_errors(where / ANSWERS, "read"):
-                notes = StoredNotes(where, versions.alike)
-            return _Replay(InDirectory(where), notes, source, versions, since).run(scratch, report)
-        with on_servers(where, scratch, only_reads=True) as log:
-            return _Replay(log, None, source, versions, since).run(scratch, report)
+    def attempt() -> Replayed:
+        with (
+            scratch_for(source) as scratch,
+            read_errors(),
+            _open(where, scratch, branch) as history,
+        ):
+            starts = _Starts(history, source)
+            return _replay_all(starts, source, since or Moment(0), scratch, report)
+
+    return despite_expiry(attempt)
 
 
-class _Replay:
-    def __init__(
-        self,
-        history: InDirectory | OnServers,
-        notes: StoredNotes | None,
-        source: MachineSource,
-        versions: Versions,
-        since: Moment | None,
-    ) -> None:
-        self._history = history
-        self._notes = notes
-        self._source = source
-        self._versions = versions
-        self._since = since or Moment(0)
-        self._found = Replayed()
-        self._snapshot_at = cache(history.snapshot)
+def _open(
+    where: Location | NodeConfig, scratch: Path, branch: int | None
+) -> AbstractContextManager[Source]:
+    if isinstance(where, NodeConfig):
+        return on_servers(where, scratch, only_reads=True)
+    return open_source(where, scratch, branch)
+
+
+def _replay_all(
+    starts: _Starts,
+    source: MachineSource,
+    since: Moment,
+    scratch: Path,
+    report: Callable[[int], object],
+) -> Replayed:
+    if other_version := starts.unlisted_version():
+        return Replayed(other_version=other_version)
+
+    present = starts.earliest_of_present_version(since)
+    outcome = _Replay(starts, source, since, scratch / "present").run(present, report)
+    if (earliest := starts.earliest(since)) == present:
+        return outcome
+
+    earlier = None
+    # The code may have dropped the layout of an earlier snapshot, or a version in between.
+    with suppress(SnapshotError, StorageFormatError):
+        replay = _Replay(starts, source, since, scratch / "earlier", last=present.index)
+        earlier = replay.run(earliest, report)
+
+    if earlier is None or earlier.difference or earlier.failure:
+        outcome.left_out_until = present.index
+    else:
+        outcome.add_counts(earlier)
+    return outcome
+
+
+class _Starts:
+    """The snapshots of a history, by whether the tested code can replay the commands after them."""
+
+    def __init__(self, history: Source, source: MachineSource) -> None:
+        self.history = history
+        self.all = history.starts()
+        """The log id of each snapshot, oldest first; `ZERO` stands for the empty state."""
+        if not self.all:
+            raise StorageError(NO_START)
+
+        self.snapshot_at = cache(history.snapshot)
+        self._name = source.name
+        self._versions = Versions(source.sample(), None)
         self._first_format = cache(partial(first_format, history))
         """A function that returns the machine's format at the log's first entry.
 
         Its result is cached, because finding the format may read the whole log.
         """
+
+    def version_at(self, start: LogId) -> str:
+        """Return the version under which the entry after a snapshot was written."""
+        snapshot = self.snapshot_at(start)
+        return as_declared(snapshot.metadata.format if snapshot else self._first_format())
+
+    def unlisted_version(self) -> str:
+        """Return the version of the newest snapshot if the code cannot replay its commands.
+
+        Raises:
+            ConfigError: the data is that of another machine.
+        """
+        if self._can_replay(self.all[-1]):
+            return ""
+
+        newest = self.version_at(self.all[-1])
+        own = self._versions.own
+        has_same_name = without_version(newest) == without_version(own)
+        if not (has_same_name or newest in self._versions.readable):
+            raise ConfigError(other_machine("the data", newest, self._name, own))
+        return newest
+
+    def earliest(self, since: Moment) -> LogId:
+        """Return the last snapshot up to `since`, or the next one whose version the code lists."""
+        return self._first(since, self._can_replay)
+
+    def earliest_of_present_version(self, since: Moment) -> LogId:
+        """Return the like of `earliest`, among the snapshots of the version that the data has."""
+        newest = self.version_at(self.all[-1])
+        present = self._versions.alike if newest in self._versions.alike else {newest}
+        return self._first(since, lambda start: self.version_at(start) in present)
+
+    def _first(self, since: Moment, is_wanted: Callable[[LogId], bool]) -> LogId:
+        if since.time_ms is None:
+            count = bisect_right(self.all, since.index or 0, key=lambda start: start.index)
+        else:
+            count = bisect_right(self.all, since.time_ms, key=self.history.time_at)
+
+        # Versions only rise, so the wanted snapshots are the newest ones, and a binary search finds
+        # the first. That saves downloads, because a shared log has to download a snapshot to tell
+        # its format.
+        return self.all[bisect_left(self.all, True, max(0, count - 1), key=is_wanted)]
+
+    def _can_replay(self, start: LogId) -> bool:
+        versions = self._versions
+        version = self.version_at(start)
+        is_listed_earlier = version in versions.readable and not is_older(versions.own, version)
+        return version in versions.alike or is_listed_earlier
+
+
+class _Replay:
+    """One replay, which begins at a snapshot.
+
+    Args:
+        starts: the history.
+        source: constructs the machine.
+        since: the first command to compare.
+        scratch: a directory of its own, which need not exist.
+        last: the log index at which the replay ends; None for the end of the log.
+    """
+
+    def __init__(
+        self,
+        starts: _Starts,
+        source: MachineSource,
+        since: Moment,
+        scratch: Path,
+        last: int | None = None,
+    ) -> None:
+        self._starts = starts
+        self._history = starts.history
+        self._source = source
+        self._since = since
+        self._scratch = scratch
+        self._last = last
+        self._versions = Versions(source.sample(), None, is_trial=True)
+        self._found = Replayed()
+        self._notes: StoredNotes | None = None
+        """The recorded answers; None for a shared log, whose checksums `_comparison` gets."""
+        self._earlier_ends: dict[str, int] = {}
+        """The last log index of each earlier version whose commands were replayed, oldest first."""
         self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
         self._comparison = AnswerComparison(not self._may_omit, self._note_range)
         self._skipped_to = 0
@@ -160,25 +300,24 @@ class _Replay:
         A counter would not do, because several hosts may have reported the same entry.
         """
 
-    def run(self, scratch: Path, report: Callable[[int], object]) -> Replayed:
+    def run(self, start: LogId, report: Callable[[int], object]) -> Replayed:
         outcome = self._found
-        starts = self._history.starts()
-        if (start := self._first_start(starts)) is None:
-            return outcome
-
-        snapshot = self._snapshot_at(start)
+        snapshot = self._starts.snapshot_at(start)
         self._skipped_to = start.index
-        self._versions.begin(self._format_at(start))
+        self._versions.begin(self._starts.version_at(start))
         sessions = SessionTable(sessions_in(snapshot.directory) if snapshot else b"")
+
+        make_directory(self._scratch)
         with (
             asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner,
-            _started(self._source, scratch / "state") as machine,
+            _started(self._source, self._scratch / "state") as machine,
+            closing(self._blocks(start)) as blocks,
         ):
             if snapshot is not None:
-                runner.run(_load(machine, self._source.name, snapshot, scratch / "snapshot"))
+                runner.run(_load(machine, self._source.name, snapshot, self._scratch / "snapshot"))
 
             # The log is read outside the event loop, because a shared log runs its own.
-            parts = chain.from_iterable(map(split_by_version, self._blocks(start)))
+            parts = chain.from_iterable(map(split_by_version, self._wanted(blocks)))
             for block, unescaped, change in parts:
                 self._versions.admit(unescaped, change)
                 entries, _ = sessions.admit(block, unescaped)
@@ -196,57 +335,51 @@ class _Replay:
         outcome.compared = len(self._compared) - self._compared.count(_NOTHING)
         outcome.has_compared_value = _VALUE in self._compared
         if (difference := outcome.difference) is not None:
-            outcome.next_snapshot = next(
-                (log_id.index for log_id in starts if log_id.index >= difference.last), 0
-            )
+            later = (log_id.index for log_id in self._starts.all if log_id.index >= difference.last)
+            outcome.next_snapshot = next(later, 0)
+            earlier = (name for name, end in self._earlier_ends.items() if difference.first <= end)
+            outcome.earlier_version = next(earlier, "")
         return outcome
 
-    def _first_start(self, starts: list[LogId]) -> LogId | None:
-        """Return the log id of the snapshot at which the replay begins, or `ZERO` for none.
+    def _wanted(self, blocks: Iterator[EntryBlock]) -> Iterator[EntryBlock]:
+        """Yield the entries up to `last`."""
+        for block in blocks:
+            if self._last is None or block.last_id.index <= self._last:
+                yield block
+            elif block.first_index <= self._last:
+                yield EntryBlock.of(block[: self._last + 1 - block.first_index])
+            elif self._notes is not None:  # a shared log has its checksums after their entries
+                return
 
-        The result is None if even the newest snapshot was written by a version of the machine whose
-        commands the tested code cannot replay. That version is then noted in `other_version`.
-        """
-        if not starts:
-            raise StorageError(NO_START)
+    def _blocks(self, start: LogId) -> Generator[EntryBlock]:
+        """Yield the entries after `start`, and take in their recorded answers."""
+        history = self._history
+        if isinstance(history, OnServers):
+            yield from history.blocks(start, self._comparison.hear)
+        elif isinstance(history, InContinuousBackup):
+            self._read_notes(self._scratch)
+            with history.passing_notes(self._add_notes):
+                yield from history.blocks(start)
+        elif isinstance(history, InDirectory):
+            self._read_notes(history.path)
+            yield from history.blocks(start)
 
-        if not self._has_own_commands(starts[-1]):
-            newest = as_declared(self._format_at(starts[-1]))
-            own_format = self._versions.own
-            has_same_name = without_version(newest) == without_version(own_format)
-            if not (has_same_name or newest in self._versions.readable):
-                raise ConfigError(other_machine("the data", newest, self._source.name, own_format))
-            self._found.other_version = newest
-            return None
+    def _add_notes(self, notes: bytes) -> None:
+        if notes:
+            write_notes(self._scratch, notes)
+            self._read_notes(self._scratch)
 
-        if (time_ms := self._since.time_ms) is None:
-            count = bisect_right(starts, self._since.index or 0, key=lambda start: start.index)
-        else:
-            count = bisect_right(starts, time_ms, key=self._history.time_at)
-
-        # Versions only rise, so the snapshots that the code can replay from are the newest ones,
-        # and a binary search finds the first. That saves downloads, because a shared log has to
-        # download a snapshot to tell its format.
-        return starts[bisect_left(starts, True, max(0, count - 1), key=self._has_own_commands)]
-
-    def _format_at(self, start: LogId) -> str:
-        snapshot = self._snapshot_at(start)
-        return snapshot.metadata.format if snapshot else self._first_format()
-
-    def _has_own_commands(self, start: LogId) -> bool:
-        return as_declared(self._format_at(start)) in self._versions.alike
-
-    def _blocks(self, start: LogId) -> Iterator[EntryBlock]:
-        if isinstance(self._history, OnServers):
-            return self._history.blocks(start, self._comparison.hear)
-        return self._history.blocks(start)
+    def _read_notes(self, directory: Path) -> None:
+        with storage_errors(directory / ANSWERS, "read"):
+            self._notes = StoredNotes(directory, self._versions.readable | self._versions.alike)
 
     def _compare(self, entries: EntryBlock, results: Sequence[ApplyResult]) -> None:
         outcome = self._found
         since = self._since
         answers = checksums_of(results)
         indexes = range(entries.first_index, entries.last_id.index + 1)
-        is_own_format = entries.format == self._versions.own
+        if entries.format != self._versions.own:
+            self._earlier_ends[entries.format] = entries.last_id.index
 
         for index, times, command, answer in zip(
             indexes, entries.times, entries.payloads, answers, strict=True
@@ -263,11 +396,7 @@ class _Replay:
             if answer == NO_VALUE or (self._may_omit and self._notes is None):
                 outcome.without_value += 1
 
-            recorded_answer = (
-                self._notes.answer_to(index, times, command)
-                if self._notes and is_own_format
-                else None
-            )
+            recorded_answer = self._notes.answer_to(index, times, command) if self._notes else None
             if recorded_answer is not None:
                 self._compared[-1] = min(_kind_of(answer), _kind_of(recorded_answer))
                 if not is_same_answer(answer, recorded_answer, self._may_omit):
@@ -275,7 +404,7 @@ class _Replay:
                         index, index, recorded_answer, True, ""
                     )
 
-        if is_own_format and self._notes is None:
+        if self._notes is None:
             self._comparison.add(entries.first_index, entries.payloads, answers)
 
     def _note_range(self, told: Told, is_equal: bool) -> None:

@@ -18,7 +18,11 @@ from dengine_sm.log._local_metadata import readable
 
 
 def verify_replay(
-    target: Target, source: MachineSource, since: Moment | None, as_json: bool
+    target: Target,
+    source: MachineSource,
+    since: Moment | None,
+    as_json: bool,
+    branch: int | None = None,
 ) -> None:
     """Replay the target's log with the code in `source`, and print how the answers compare.
 
@@ -26,18 +30,21 @@ def verify_replay(
     Comparing only rejections counts as nothing, unless every replayed command was compared.
     """
     data = target.data()
-    if data.kind not in (Kind.DIRECTORY, Kind.LOG):
+    if data.kind not in (Kind.DIRECTORY, Kind.LOG, Kind.BACKUP):
         raise ConfigError(
             f"--replay: {data} is {data.kind.value}, which has no recorded answers; expected the "
-            "service's data directory, or its log's URL"
+            "service's data directory, its log's URL, or its continuous backup"
         )
+    if branch and data.kind is not Kind.BACKUP:
+        raise click.UsageError("--branch: expected a continuous backup")
+
     data.require_data()
     if data.kind is Kind.DIRECTORY:
         MissingOptions.of(data.path, source).warn()
 
     with progress_bar("replaying") as advance:
-        where = target.config() if data.kind is Kind.LOG else data.path
-        outcome = replay_answers(where, source, since, advance)
+        where = target.config() if data.kind is Kind.LOG else data
+        outcome = replay_answers(where, source, since, advance, branch)
 
     code = _exit_codes.OK
     problem = ""
@@ -62,6 +69,7 @@ def verify_replay(
             "last": difference.last,
             "host": readable(difference.node) or None,
         },
+        "left_out_until": outcome.left_out_until or None,
         "problem": problem or None,
     }
 
@@ -72,6 +80,12 @@ def verify_replay(
     )
     if outcome.without_value:
         text += f"; {outcome.without_value} return no answer"
+    if outcome.left_out_until:
+        text += (
+            f"\nthe commands up to the log index {outcome.left_out_until} are left out: this code "
+            "does not replay them as their earlier version did. A later snapshot has them, so only "
+            "a restore to that time needs the earlier code"
+        )
     text += f"\n{problem or 'they are the same as the recorded ones'}"
     # After a failure, the counts are left out, because they end before the failed command.
     print_result(as_json, facts, problem if outcome.failure else text)
@@ -87,11 +101,19 @@ def _failures(found: Replayed) -> list[str]:
     skip = f"--since {found.next_snapshot}"
     if not found.next_snapshot:
         skip = "--since with the log index of the next snapshot"
+    advice = "If you have changed a rule, raise the number in snapshot_format."
+    if found.earlier_version:
+        host += f" with {found.earlier_version!r}"
+        advice = (
+            "If you have changed that rule on purpose, this code cannot replay the command: let "
+            "the earlier version stop cleanly, or keep its rule by the entry's format."
+        )
+
     return [
         f"this code answers a command at {diff.place} differently than {host} did; "
-        f"'dengine-sm history --since {diff.first} --until {diff.last}' shows it. If you have "
-        "changed a rule, raise the number in snapshot_format. Otherwise apply is not "
-        f"deterministic, or this is an earlier incident, which you can skip: add {skip}",
+        f"'dengine-sm history --since {diff.first} --until {diff.last}' shows it. {advice} "
+        "Otherwise apply is not deterministic, or "
+        f"this is an earlier incident, which you can skip: add {skip}",
         found.failure,
     ]
 
@@ -104,17 +126,17 @@ def _why_nothing(found: Replayed, since: Moment | None) -> str:
 def _cause(found: Replayed, since: Moment | None) -> str:
     if found.other_version:
         return (
-            f"the commands are those of {found.other_version!r}, and another version may answer "
-            "them differently"
+            f"the commands are those of {found.other_version!r}, and this code replays only its "
+            "own version, and the earlier ones in readable_formats"
         )
 
     if not found.replayed:
-        where = f"from {since} on" if since else "after its oldest snapshot of this version"
+        where = f"from {since} on" if since else "that this code can replay"
         return f"the log retains no command {where}"
 
     if found.without_value + found.compared == found.replayed:
         return "apply returns no answers; let it return what the command has changed"
     return (
         "no answer to these commands is recorded. A shared log has none from releases before "
-        "0.8.0, and a directory has none from before its restore"
+        "0.8.0, and a continuous backup none from releases before 0.15.0"
     )

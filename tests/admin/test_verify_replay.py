@@ -16,6 +16,7 @@ from support.urls import url as url
 from support.wallets import node_of, wallet
 
 from dengine_sm import Rejected, connect
+from dengine_sm.config import HistorySection
 from dengine_sm.log import _answer_exchange
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 
@@ -36,6 +37,19 @@ class Other(Till):
     snapshot_format = "other/1"
 
 
+class Keeping(Raised):
+    """Takes the higher fee only from the commands of its own version."""
+
+    @property
+    def fee(self):
+        return 1 if self.entry.format == "till/1" else 10
+
+
+class Unlisted(Dearer):
+    snapshot_format = "till/2"
+    readable_formats = ()
+
+
 class Forgetful(Raised):
     def load(self, path):
         self.total = {"0": 0}[path.read_text()]  # passes the loader's trial
@@ -50,9 +64,24 @@ def where(request, tmp_path):
     return request.getfixturevalue("url") if request.param == "url" else tmp_path / "data"
 
 
-def run(machine, where, *commands):
+@pytest.fixture(params=["directory", "url", "backup"])
+def anywhere(request, tmp_path):
+    """A function that runs commands, and a place that then has their answers."""
+    data = request.getfixturevalue("url") if request.param == "url" else tmp_path / "data"
+    settings = {}
+    if request.param == "backup":
+        settings = {"backup": tmp_path / "backup", "history": HistorySection(max_age_s=10**6)}
+        settings["backup"].mkdir()
+
+    def serve(machine, *commands):
+        return run(machine, data, *commands, **settings)
+
+    return serve, settings.get("backup", data)
+
+
+def run(machine, where, *commands, **settings):
     """Return the log index of the last command, at which the stop takes a snapshot."""
-    with connect(machine, where) as till, till.serve():
+    with connect(machine, where, **settings) as till, till.serve():
         for command in commands:
             try:
                 till.execute(command)
@@ -130,16 +159,42 @@ def test_since_leaves_out_a_checksum_that_begins_before_it(url, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_raised_version_compares_only_its_own_commands(where):
-    run(Till, where, b"100")
-    assert "'till/1'" in replay(Raised, where, code=NOT_COMPARED)["problem"]
+def test_a_raised_version_is_compared_with_the_answers_of_the_earlier_one(anywhere):
+    serve, where = anywhere
+    serve(Till, b"100")
+
+    changed = replay(Raised, where, code=1)["problem"]
+
+    assert "with 'till/1' did" in changed
+    assert "raise the number" not in changed
+    assert replay(Keeping, where)["compared"] == 1
     assert replay(WithReset, where)["compared"] == 1
+    assert "'till/1'" in replay(Unlisted, where, code=NOT_COMPARED)["problem"]
 
-    run(Raised, where, b"100", b"5")
 
-    assert replay(Raised, where)["compared"] == 2
+@pytest.mark.slow
+def test_after_the_upgrade_an_earlier_rule_need_not_be_kept(anywhere):
+    serve, where = anywhere
+    old_command = serve(Till, b"100")
+    last = serve(Raised, b"100", b"5")
+
+    kept, changed = replay(Keeping, where), replay(Raised, where)
+
+    assert (kept["compared"], kept["left_out_until"]) == (3, None)
+    assert changed["compared"] == 2
+    assert old_command <= changed["left_out_until"] < last - 1
+    assert "are left out" in cli(*words_for(Raised, where)).stdout
     assert "'till/2'" in replay(Till, where, code=NOT_COMPARED)["problem"]
     assert "KeyError" in cli(*words_for(Forgetful, where), code=4).stderr
+
+
+def test_a_continuous_backup_has_the_answers(tmp_path):
+    (backup := tmp_path / "backup").mkdir()
+    run(Till, tmp_path / "data", b"100", b"refuse", b"5", backup=backup)
+
+    assert replay(Till, backup, "--branch", 1)["compared"] == 3
+    assert replay(Dearer, backup, code=1)["difference"]
+    assert "has no branch 2" in cli(*words_for(Till, backup), "--branch", 2, code=3).stderr
 
 
 def test_a_scratch_path_that_looks_like_a_secret_hides_no_cause(tmp_path, monkeypatch):
