@@ -1,4 +1,4 @@
-"""What both fault runs share: three nodes on a log, the order of faults, and the report."""
+"""What the fault runs share: three nodes on a log, the order of faults, and the report."""
 
 from __future__ import annotations
 

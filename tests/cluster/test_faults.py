@@ -21,11 +21,12 @@ FAULTS = {
     ("application", "nats"): "partition-servers kill-node-in-turn",
     ("key", "postgres"): "promote-beside-primary promote-after-kill freeze-node partition-node",
     ("application", "postgres"): "promote-after-kill kill-node partition-node wipe-node",
+    ("custom", "postgres"): "promote-after-kill kill-node freeze-node wipe-node",
     ("key", "peers"): "kill-etcd cut-to-host wipe-wal restore-disk change-size kill-node",
     ("application", "peers"): "kill-leader freeze-etcd cut-from-host wipe-disk",
 }
-REPEATS = ("key", "nats"), ("application", "postgres"), ("key", "peers")
-"""The other runs have each log, both workloads, and faults like those of these."""
+REPEATS = ("key", "nats"), ("application", "postgres"), ("custom", "postgres"), ("key", "peers")
+"""The other runs have each log, keys and a `Machine`, and faults like those of these."""
 
 
 def run_faults(workload, log, kinds):
