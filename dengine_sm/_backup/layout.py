@@ -449,7 +449,7 @@ def _fields(value: Any) -> Any:
 
 def encode_range(blocks: Iterable[EntryBlock], notes: bytes = b"") -> bytes:
     """Encode consecutive blocks of log entries, and the notes of their answers, as one range."""
-    rows = []
+    rows: list[object] = []
     for block in blocks:
         runs: list[object] = [(*times, len(list(run))) for times, run in groupby(block.times)]
         if notes and not rows:

@@ -9,7 +9,7 @@ from pathlib import Path
 import attrs
 import pytest
 from backup.stepped import INTERVAL_S, Backup, MemoryTarget, restore
-from backup.takeovers import branches, node_on
+from backup.takeovers import before_branch, branches, node_on
 from support.cli import cli_async
 from support.polling import until_async
 from support.tills import Dearer, Raised, Till
@@ -252,6 +252,21 @@ async def test_a_restore_puts_the_newest_names_of_options_back():
 
         options.unlink()
         assert await restart_and_restore("c") == []
+
+
+@pytest.mark.slow
+async def test_auto_restore_has_the_names_of_options_before_it_takes_over(monkeypatch):
+    async def look():
+        found.append(Path("new", OPTIONS).read_bytes())
+
+    async with node_on("old", "memory", backup=HANDING_OVER) as old:
+        Path("old", OPTIONS).write_bytes(b"names")
+        await old.propose(b"")
+
+    found = []
+    before_branch(monkeypatch, 2, look)
+    async with node_on("new", "memory", backup=HANDING_OVER):
+        assert found == [b"names"]
 
 
 async def test_a_bumped_revision_keeps_the_names_of_options():
