@@ -320,6 +320,7 @@ class InDirectory:
     """
 
     def __init__(self, path: Path, *, is_copied: bool = False) -> None:
+        self.path = path
         self._log = path / "log"
         self._is_copied = is_copied
         if not segment_paths(self._log):

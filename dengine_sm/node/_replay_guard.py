@@ -38,7 +38,7 @@ class ReplayGuard:
         if not (manager.keeps_state and manager.is_trusted and any(entries.payloads)):
             return
 
-        if self._custom.exchange is not None or self._custom.answers.has_any_note(entries):
+        if self._custom.may_have_answered(entries):
             await manager.set_trusted(False)
 
     def has_replayed(self, told: Told) -> bool:
