@@ -14,6 +14,7 @@ system calls is not counted.
     booking      a command with an idempotency key and two indexes, its task, and the commit of
                  the task's outcome
     put          `Node.propose` of a key with a value of 256 bytes, with the sync on the event loop
+    custom write a command of a `SimpleStateMachine` through `connect`, which returns a total
 
 The test fails when a count is a tenth above its budget in `budget.json`. It also fails at a tenth
 below, so that a gain lowers the budget and cannot be lost again unnoticed.
@@ -45,6 +46,7 @@ from dengine_sm import (
     Machine,
     NodeBuilder,
     NodeConfig,
+    SimpleStateMachine,
     Table,
     after_commit,
     command,
@@ -126,6 +128,23 @@ class Shop(Machine):
     @query
     def has_tasks(self) -> bool:
         return any(pending_tasks(self))
+
+
+class Wallet(SimpleStateMachine):
+    total = 0
+
+    def apply(self, command: bytes) -> bytes:
+        self.total += len(command)
+        return self.query(b"")
+
+    def query(self, query: bytes) -> bytes:
+        return b"%d" % self.total
+
+    def save(self, path: Path) -> None:
+        path.write_text(str(self.total))
+
+    def load(self, path: Path) -> None:
+        self.total = int(path.read_text())
 
 
 def _email(number: int) -> str:
@@ -226,6 +245,13 @@ def _count_machine(meter: _Meter, data: Path) -> None:
                 meter.wait_until_idle()
 
 
+def _count_custom_writes(meter: _Meter, data: Path) -> None:
+    with connect(Wallet, data) as wallet, wallet.serve(), meter.kind("custom write", data):
+        for _ in range(_SAMPLES):
+            with meter.counting():
+                wallet.execute(b"100")
+
+
 async def _count_puts(meter: _Meter, data: Path) -> None:
     async with NodeBuilder(NodeConfig(NodeSection(data_dir=data))).build() as node:
         # With the sync in a thread, the scheduler would decide how many turns the loop takes.
@@ -245,6 +271,7 @@ def count() -> Costs:
     meter = _Meter()
     with tempfile.TemporaryDirectory() as scratch:
         _count_machine(meter, Path(scratch, "machine"))
+        _count_custom_writes(meter, Path(scratch, "custom"))
         asyncio.run(_count_puts(meter, Path(scratch, "keys")))
     return meter.costs
 
