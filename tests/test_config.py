@@ -102,7 +102,10 @@ def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
         ({"NODE": "x"}, "node: expected a table, observed 'x'"),
         ({"NODE": "x", "NODE__NAME": "y"}, "node: expected a table for name, observed 'x'"),
         ({"NODE__NAME__X": "y"}, "node.name: expected str, observed {'x': 'y'}"),
-        ({"NODE__NAME": ""}, "node.name: Length of 'name' must be >= 1: 0"),
+        (
+            {"NODE__NAME": ""},
+            "DENGINE_SM__NODE__NAME is empty; give the variable a value, or unset it",
+        ),
     ],
 )
 def test_a_variable_is_never_ignored(environ: dict[str, str], problem: str) -> None:

@@ -193,13 +193,13 @@ def test_a_path_may_be_marked_as_one():
 
 
 def test_an_empty_path_is_the_working_directory_only_if_that_has_data(caplog):
-    variables = {"DENGINE_SM__NODE__DATA_DIR": ""}
+    file = written('node.data_dir = ""')
     Path("log").mkdir()
     with pytest.raises(ConfigError, match=r"node\.data_dir: .*an empty text"):
-        load_config(environ=variables)
+        load_config(file)
     add(Path())
 
-    assert load_config(environ=variables).node.data_dir == Path()
+    assert load_config(file).node.data_dir == Path()
     assert "the path is empty" in caplog.text
     with pytest.raises(ConfigError, match="an empty text"):
         connect(Counter, "")
@@ -255,19 +255,26 @@ def test_a_retention_of_zero_counts_only_if_it_is_given(caplog):
     assert resolve("dengine-data/").stored_history() == HistorySection()
 
 
-@pytest.mark.parametrize("empty", ["", " ", '""'])
-def test_an_empty_variable_cancels_no_log_and_no_backup_in_silence(empty, caplog):
-    file = written(f'log.url = "{URL}"\nbackup.target = "safe"')
-    no_url, no_backup = {"DENGINE_SM__LOG__URL": empty}, {"DENGINE_SM__BACKUP__TARGET": empty}
+@pytest.mark.parametrize("empty", ["", " ", '""', "' '", "\r\n"])
+@pytest.mark.parametrize(
+    "setting",
+    ["LOG__URL", "BACKUP__TARGET", "SERVER__ROOT_TOKEN", "NODE__RUN_TASKS", "LOG__OPTIONS__A"],
+)
+def test_an_empty_variable_is_an_error(setting, empty, monkeypatch):
+    monkeypatch.setenv(f"DENGINE_SM__{setting}", empty)
+    expected = f"^DENGINE_SM__{setting} is empty; give the variable a value, or unset it$"
 
-    with pytest.raises(ConfigError, match=r"DENGINE_SM__LOG__URL is empty, and cancels"):
-        load_config(file, environ=no_url)
-    assert load_config(file, environ=no_backup).backup.target == "safe"
-    assert "DENGINE_SM__BACKUP__TARGET is empty" in caplog.text
+    for where in (written(f'server.root_token = "{"t" * 20}"'), "data/", URL):
+        with pytest.raises(ConfigError, match=expected):
+            resolve(where)
 
-    add("dengine-data/")
-    assert located(load_config(file, environ=no_url)).log.engine == "embedded"
-    assert "using the local data in dengine-data" in caplog.text
+
+def test_config_check_names_all_empty_variables():
+    empty = {"DENGINE_SM__SERVER__TLS_CERT": "", "DENGINE_SM__SERVER__TLS_KEY": ""}
+
+    refusal = cli("config", "check", env=empty, code=3).stderr
+
+    assert [refusal.count(f"{name} is empty") for name in empty] == [1, 1]
 
 
 @pytest.mark.parametrize(

@@ -84,8 +84,8 @@ def test_a_variable_equals_its_clean_form(name: str, typed: str, clean: str) -> 
         ("SNAPSHOT__MIN_LOG_BYTES", "1,5MB", "expected a size"),
         ("SERVER__LISTEN", "https://127.0.0.1:1", "without a certificate"),
         ("SERVER__LISTEN", "http://a:1,http://b:1", "expected one address"),
-        ("SERVER__ROOT_TOKEN", "\n", "at least 20 characters"),
-        ("SERVER__ROOT_TOKEN", '""', "at least 20 characters"),
+        ("SERVER__ROOT_TOKEN", "\n", "is empty"),
+        ("SERVER__ROOT_TOKEN", '""', "is empty"),
     ],
 )
 def test_a_refusal_names_the_cause(name: str, typed: str, cause: str) -> None:
