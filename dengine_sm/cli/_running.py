@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._connect.target import socket_of
+from dengine_sm.config import is_loopback
 from dengine_sm.errors import StorageError, StorageLockedError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.rpc import _unix
@@ -29,8 +30,12 @@ def noting_address(data_dir: Path, address: str, has_tls: bool) -> Iterator[None
     CLI commands can then reach the server with the directory as their `--target`.
     """
     host, _, port = address.rpartition(":")
-    scheme = "https://" if has_tls else ""
-    address = f"{scheme}{_ANY_INTERFACE.get(host, host)}:{port}"
+    address = f"{_ANY_INTERFACE.get(host, host)}:{port}"
+    if has_tls:
+        address = f"https://{address}"
+    elif not is_loopback(address):  # a token may go there in clear text, as it stays on this host
+        address = f"http://{address}"
+
     file = data_dir / _ADDRESS
     with suppress(OSError):  # a full disk must not keep the node from serving reads
         file.write_text(json.dumps([address, socket.gethostname(), os.getpid()]))

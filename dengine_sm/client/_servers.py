@@ -13,12 +13,15 @@ from typing import TypeVar
 import attrs
 from google.protobuf.message import Message
 
+from dengine_sm._base import inputs
 from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
 from dengine_sm._base.loop_guard import require_loop
 from dengine_sm._base.overload.shed import SPARED_HEADER, is_spared
 from dengine_sm._base.retries import Backoff
-from dengine_sm.errors import ClientError
+from dengine_sm.config import is_loopback
+from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
+from dengine_sm.rpc._unix import path_in
 
 Response = TypeVar("Response", bound=Message)
 T = TypeVar("T")
@@ -62,6 +65,23 @@ calls of etcd's API, and the second for calls of this package's own API.
 
 class NodeCutOffError(ClientError):
     """A node is up, but has refused a call because it cannot reach its log."""
+
+
+def refuse_clear_text(servers: Servers, urls: Sequence[str]) -> None:
+    """Raise `ConfigError` if a token or a password could leave this host without encryption.
+
+    `urls` are the targets of `servers` as the user wrote them, since `http://` allows clear text.
+    """
+    if not servers.metadata or servers.ssl_context is not None:
+        return
+
+    for url, address in zip(urls, servers.targets, strict=True):
+        if not (path_in(address) or is_loopback(address) or inputs.scheme(url) == "http"):
+            raise ConfigError(
+                f"target {address!r}: the token or password would cross the network in clear text; "
+                f"use TLS, with https://{address}, ssl_context or --tls-ca, or allow clear text "
+                f"with http://{address}"
+            )
 
 
 def new_backoff(longest_s: float = _LONGEST_PAUSE_S) -> Backoff:
