@@ -38,11 +38,21 @@ def _lease(kind: str, request: Any) -> Iterable[Right]:
 
 def _queue(request: Any) -> Iterable[Right]:
     prefix: bytes = request.name + b"/"
-    return [Right(kind, prefix, end_of_prefix(prefix)) for kind in ("write", "read")]
+    of_keys = [Right(kind, prefix, end_of_prefix(prefix)) for kind in ("write", "read")]
+    return [*of_keys, *_attaching_to(request.lease)]
+
+
+def _attaching_to(lease: int) -> Iterable[Right]:
+    """Return the right to attach a key to a lease, as `rights_for` asks it of a put."""
+    return [Right("write", lease=lease)] if lease > 0 else []
 
 
 def _leader(request: Any) -> Iterable[Right]:
     return [Right("write", request.leader.key)]
+
+
+def _proclaim(request: Any) -> Iterable[Right]:
+    return [*_leader(request), *_attaching_to(request.leader.lease)]
 
 
 def _observe(request: Any) -> Iterable[Right]:
@@ -67,7 +77,7 @@ NEEDED: Mapping[str, Callable[[Any], Iterable[Right]]] = {
     "/v3lockpb.Lock/Lock": _queue,
     "/v3lockpb.Lock/Unlock": lambda request: [Right("write", request.key)],
     "/v3electionpb.Election/Campaign": _queue,
-    "/v3electionpb.Election/Proclaim": _leader,
+    "/v3electionpb.Election/Proclaim": _proclaim,
     "/v3electionpb.Election/Resign": _leader,
     "/v3electionpb.Election/Leader": _observe,
     "/v3electionpb.Election/Observe": _observe,

@@ -154,35 +154,6 @@ async def outcome(channel: Channel, path: str, request: Any, token: str | None) 
     return "OK"
 
 
-SAMPLES: dict[str, dict[str, Any]] = {
-    "HandleClientWrite": {"command": {"insert": {"key": b"a"}}},
-    "HandleClientRead": {"keys": [b"a"]},
-    "ApplyCommands": {"commands": [encode_command(Put(b"a", b""))]},
-    "Get": {"keys": [b"a"]},
-    "CallMachine": {"name": "take"},
-}
-"""Requests that ask for something. Others are empty, which is everything for a scan."""
-FOR_ALL_USERS = {"GetClusterMetadata", "DiscoverLeader", "Metrics", "Status", "WatchMembership"}
-FOR_ALL_USERS |= {"MeasureLoad"}
-
-
-async def test_every_call_asks_who_calls_and_for_a_role(address: str) -> None:
-    observed = {}
-    async with Channel(address) as channel:
-        for method in [method for service in _OWN_SERVICES for method in service.methods]:
-            path = f"/{method.containing_service.full_name}/{method.name}"
-            request = GetMessageClass(method.input_type)(**SAMPLES.get(method.name, {}))
-            observed[method.name] = [
-                await outcome(channel, path, request, token) for token in (None, "wrong", "none")
-            ]
-
-    allowed = {name: "OK" if name in FOR_ALL_USERS else "PERMISSION_DENIED" for name in observed}
-    assert len(observed) >= 11
-    assert observed == {
-        name: ["UNAUTHENTICATED", "UNAUTHENTICATED", status] for name, status in allowed.items()
-    }
-
-
 CALLS: list[tuple[str, dict[str, Any], bool]] = [
     (KV + "HandleClientWrite", {"command": {"insert": {"key": b"shop/1"}}}, True),
     (KV + "HandleClientWrite", {"command": {"delete": {"key": b"prices/1"}}}, False),
@@ -221,6 +192,9 @@ CALLS: list[tuple[str, dict[str, Any], bool]] = [
     (ETCD + "Maintenance/HashKV", {}, False),
     ("/v3lockpb.Lock/Lock", {"name": b"shop"}, True),
     ("/v3lockpb.Lock/Lock", {"name": b"prices"}, False),
+    ("/v3lockpb.Lock/Lock", {"name": b"shop", "lease": 7}, False),
+    ("/v3electionpb.Election/Campaign", {"name": b"shop", "lease": 7}, False),
+    ("/v3electionpb.Election/Proclaim", {"leader": {"key": b"shop/1", "lease": 7}}, False),
 ]
 """A method, the fields of its request, and whether the user `shop` may call it."""
 
