@@ -2,6 +2,10 @@
 
 Users have roles, roles have permissions, and calls need rights. These are also the users of etcd's
 API: etcd clients and `dengine-sm user` change the same users.
+
+The value is the CBOR array `[login, users, roles]`. If `login` is true, clients have to log in, and
+if it is null, they do not. If it is false, they have to only if a user has a token: in data up to
+0.14.0, which reads null as false, a token is the only sign that a login was wanted.
 """
 
 from __future__ import annotations
@@ -33,7 +37,15 @@ from dengine_sm.kv import (
 from dengine_sm.kv._commands import Operation
 from dengine_sm.kv._state import end_of_prefix
 
-NOT_LOGGED_IN = "expected a token or a password"
+NOT_LOGGED_IN = (
+    "expected a token or a password; an operator who has neither can restart the node with a "
+    "[server] root_token, and log in with that"
+)
+WOULD_LOCK_OUT = (
+    "clients would have to log in, but nobody could do so with the role root; start the node with "
+    "a [server] root_token, or first run 'dengine-sm user add NAME --role root --password'. "
+    "Nothing was changed"
+)
 UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
 """A stored password that takes as long to check as a real one, and never matches."""
 ROOT = "root"
@@ -86,6 +98,11 @@ class User:
     tokens: tuple[str, ...] = ()
     """The hashes of the user's tokens, the newest first."""
 
+    @property
+    def has_credentials(self) -> bool:
+        """Whether the user has a token, or a password that can match."""
+        return bool(self.tokens) or self.password not in ("", UNUSABLE_PASSWORD)
+
     def without_role(self, name: str) -> User:
         """Return a copy of this user without the named role."""
         return attrs.evolve(self, roles=tuple(role for role in self.roles if role != name))
@@ -112,7 +129,7 @@ class Users:
             return cls(revision=command.revision)
 
         try:
-            is_enabled, packed, roles = decode(command.users)
+            login, packed, roles = decode(command.users)
             users = {
                 name: User(name, tuple(role_names), password, tuple(tokens))
                 for name, role_names, password, tokens in packed
@@ -120,6 +137,7 @@ class Users:
             permissions = {
                 name: tuple(Permission(*fields) for fields in held) for name, held in roles
             }
+            is_enabled = _any_token(users) if login is False else bool(login)
         except (TypeError, ValueError):
             # Unreadable data turns logins on, without users, so only the `root_token` can log in.
             is_enabled = True
@@ -131,8 +149,19 @@ class Users:
     def to_command(self) -> bytes:
         """Return the encoded `SetUsers` that stores these users and roles as the next revision."""
         users = [[*attrs.astuple(user)] for user in self.users.values()]
-        packed = encode([self.is_enabled, users, [[*role] for role in self.roles.items()]])
+        login = None if _any_token(self.users) and not self.is_enabled else self.is_enabled
+        packed = encode([login, users, [[*role] for role in self.roles.items()]])
         return encode_command(SetUsers(self.revision + 1, packed))
+
+    def lock_out_root(self, *, with_certificates: bool = False) -> bool:
+        """Tell whether clients have to log in, and no user can do so with the role `root`.
+
+        `with_certificates` says that a client's certificate can stand in for a user's credentials.
+        """
+        return self.is_enabled and not any(
+            ROOT in user.roles and (with_certificates or user.has_credentials)
+            for user in self.users.values()
+        )
 
     def login(self, user: User) -> Login:
         """Return a `Login` for a user, with the permissions of all of that user's roles."""
@@ -180,6 +209,10 @@ class Users:
             if role_name != name
         }
         return attrs.evolve(self, users=users, roles=roles)
+
+
+def _any_token(users: Mapping[str, User]) -> bool:
+    return any(user.tokens for user in users.values())
 
 
 async def change_users(

@@ -19,6 +19,7 @@ T = TypeVar("T")
 # literal in the user's code.
 NODE_NAME = b"node-1".decode()
 BACKEND = b"file".decode()
+LISTEN = b"127.0.0.1:9081".decode()
 DATA_DIR = Path("dengine-data")
 NO_AGE = float("0")
 
@@ -54,6 +55,7 @@ class DefaultPath(PosixPath):
 _MARKED = {
     id(NODE_NAME): DefaultText(NODE_NAME),
     id(BACKEND): DefaultText(BACKEND),
+    id(LISTEN): DefaultText(LISTEN),
     id(DATA_DIR): DefaultPath(DATA_DIR),
     id(NO_AGE): DefaultFloat(NO_AGE),
 }
@@ -77,7 +79,7 @@ def _unmarked(value: object) -> object:
     if isinstance(value, DefaultPath):
         return DATA_DIR
     if isinstance(value, DefaultText):
-        return NODE_NAME if value == NODE_NAME else BACKEND
+        return next(default for default in (NODE_NAME, BACKEND, LISTEN) if default == value)
     return value
 
 

@@ -16,7 +16,7 @@ from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ConfigError
-from dengine_sm.users import ROOT, User, Users, change_users, hash_password, hash_token
+from dengine_sm.users import WOULD_LOCK_OUT, User, Users, change_users, hash_password, hash_token
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -29,14 +29,14 @@ _name = click.argument("name")
 def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
     """Apply `change` to the users of the target's cluster, and return the changed users."""
 
-    def checked(users: Users) -> Users:
-        changed = change(users)
-        root = changed.users.get("root")
-        if changed.is_enabled and (root is None or ROOT not in root.roles):
-            raise ConfigError("clients have to log in, and root with the role root must remain")
-        return changed
-
     async def talk(client: Client) -> Users:
+        def checked(users: Users) -> Users:
+            changed = change(users)
+            # A server of 0.14.0 does not refuse this change by itself.
+            if changed.lock_out_root() and not users.lock_out_root() and _is_anonymous(client):
+                raise ConfigError(WOULD_LOCK_OUT)
+            return changed
+
         async def propose(command: bytes) -> ApplyResult:
             [result] = await client.apply_typed([command])
             return result
@@ -44,6 +44,12 @@ def _change(ask: Ask, change: Callable[[Users], Users]) -> Users:
         return await change_users(propose, checked)
 
     return ask(talk)
+
+
+def _is_anonymous(client: Client) -> bool:
+    """Tell whether a client calls a port without any login, so that it cannot have a root token."""
+    servers = client.servers
+    return not (servers.metadata or servers.ssl_context or servers.name.startswith("unix:"))
 
 
 def _find(users: Users, name: str) -> User:
@@ -80,6 +86,9 @@ def user() -> None:
 def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> None:
     """Add a user, or change one.
 
+    From then on, clients have to log in, until `etcdctl auth disable`. So the command is refused
+    unless the node has a root token, or a user can then log in with the role `root`.
+
     The given roles replace all that the user had. Without --role or --password, those stay as they
     are; tokens always do.
 
@@ -98,7 +107,7 @@ def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> No
         if hashed:
             changed = attrs.evolve(changed, password=hashed)
         try:
-            return users.with_named_roles(roles).with_user(changed)
+            return attrs.evolve(users.with_named_roles(roles).with_user(changed), is_enabled=True)
         except ValueError as exc:
             raise ConfigError(f"user {name!r}: {exc}") from exc
 

@@ -38,6 +38,10 @@ class Logins(Protocol):
         """Check the value of an `authorization` header, and return the user's login."""
         ...
 
+    def refuse_lockout(self, changed: Users) -> None:
+        """Raise `RpcError` if a change of the users would take away the last login as root."""
+        ...
+
 
 class Auth:
     """Answers the calls of etcd's service Auth, which manage users and roles."""
@@ -46,7 +50,13 @@ class Auth:
     _logins: Logins
 
     async def _change(self, response: Any, change: Callable[[Users], Users]) -> Any:
-        await change_users(self._store.commands.propose, change)
+        def checked(users: Users) -> Users:
+            changed = change(users)
+            if users.is_enabled:  # as in etcd, `auth enable` takes a root without a password
+                self._logins.refuse_lockout(changed)
+            return changed
+
+        await change_users(self._store.commands.propose, checked)
         return await self._answer(response)
 
     async def _answer(self, response: Any, **fields: Any) -> Any:

@@ -219,13 +219,15 @@ def kinds(*usual, of=KINDS):
 
 @pytest.mark.slow
 @kinds("stopped", "served", "archive", of=KINDS - {"connected"})  # `connect` has no keys
-def test_a_command_for_keys_works_or_is_refused_by_name(kind, request):
+def test_a_command_for_keys_works_or_is_refused_by_name(kind, request, monkeypatch):
     async def fill():
         async with NodeBuilder(config_of(Path("data"))).build() as node, NodeServer(node) as server:
             await cli_async("put", "a", 1, "--target", server.address)
             return await cli_async("lease", "grant", 600, "--target", server.address)
 
     lease = asyncio.run(fill()).stdout.split()[0]
+    for variable in ("DENGINE_SM__SERVER__ROOT_TOKEN", "DENGINE_SM_TOKEN"):
+        monkeypatch.setenv(variable, "`user add` needs a login as root")
     with ExitStack() as stack:
         place = place_of(kind, stack, lambda: request.getfixturevalue("new_log")())
 

@@ -27,7 +27,7 @@ LAST_RELEASE = "63ffb0d"
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
-_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
+_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ", "allowed_hosts = ")
 
 
 def _toml_for_any_release(config: NodeConfig) -> str:

@@ -25,11 +25,11 @@ from support.stubs import Stub
 from dengine_sm import Node, NodeBuilder, NodeConfig, ServerError
 from dengine_sm.api import client_pb2 as pb
 from dengine_sm.api import cluster_pb2, node_pb2
-from dengine_sm.config import NodeSection
+from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.kv import Compact, Delete, Put, Range, Transaction, encode_command
 from dengine_sm.rpc import Call, _frames
 from dengine_sm.rpc._messages import PREFIX
-from dengine_sm.server import NodeServer
+from dengine_sm.server import Access, NodeServer
 
 SERVICE = "/d_engine.client.RaftClientService/"
 MAX_BYTES = 5_000_000
@@ -184,8 +184,9 @@ async def test_d_engine_clients_find_their_leader(
 async def test_a_server_that_listens_everywhere_names_an_address(
     node: Node, advertise: str, expected: str | None
 ) -> None:
+    access = Access(ServerSection(allow_insecure=True), node)
     async with (
-        NodeServer(node, listen="0.0.0.0:0", advertise=advertise) as server,
+        NodeServer(node, listen="0.0.0.0:0", advertise=advertise, access=access) as server,
         grpc.aio.insecure_channel(server.address) as channel,
     ):
         service = cluster_pb2.DESCRIPTOR.services_by_name["ClusterManagementService"]
@@ -366,9 +367,10 @@ async def test_refuses_an_address_it_cannot_have(
     node: Node, server: NodeServer, listen: str | None
 ) -> None:
     address = server.address if listen is None else listen
+    access = Access(ServerSection(allow_insecure=True), node)
 
     with pytest.raises(ServerError, match="cannot listen on") as refusal:
-        await NodeServer(node, listen=address).start()
+        await NodeServer(node, listen=address, access=access).start()
 
     assert refusal.value.address == address
 

@@ -39,8 +39,10 @@ def dengine_sm(*arguments: str) -> str:
 
 @pytest.mark.slow
 def test_cluster_up_goes_on_at_the_same_addresses_with_the_same_users(
-    tmp_path: Path, port: int
+    tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    for variable in ("DENGINE_SM__SERVER__ROOT_TOKEN", "DENGINE_SM_TOKEN"):
+        monkeypatch.setenv(variable, "`user add` needs a login as root")
     seen = []
     for start in range(2):
         up = [*PROGRAM, "cluster", "up", "--dir", str(tmp_path), "--port", str(port)]
