@@ -193,13 +193,13 @@ def test_a_path_may_be_marked_as_one():
 
 
 def test_an_empty_path_is_the_working_directory_only_if_that_has_data(caplog):
-    file = written('node.data_dir = ""')
+    overrides = {"node.data_dir": ""}
     Path("log").mkdir()
     with pytest.raises(ConfigError, match=r"node\.data_dir: .*an empty text"):
-        load_config(file)
+        load_config(overrides=overrides)
     add(Path())
 
-    assert load_config(file).node.data_dir == Path()
+    assert load_config(overrides=overrides).node.data_dir == Path()
     assert "the path is empty" in caplog.text
     with pytest.raises(ConfigError, match="an empty text"):
         connect(Counter, "")

@@ -29,13 +29,16 @@ def refuse_foreign(
         listen: the server's address. Beyond loopback, names without a dot pass, as containers use
             them.
         names: the hosts that pass besides that of `listen`, IP addresses and `localhost`.
-        is_protected: tells whether TLS or a login keeps such a site out, so that any `Host` passes.
+        is_protected: tells whether TLS or a login keeps such a site out. Beyond loopback, any
+            `Host` then passes.
     """
     known = {"", "localhost", *map(_host_of, [listen, *names])}
-    takes_short_names = not is_loopback(listen)
+    is_public = not is_loopback(listen)
 
     def is_known(host: str) -> bool:
-        return host in known or _is_address(host) or (takes_short_names and "." not in host)
+        if host in known or _is_address(host):
+            return True
+        return is_public and ("." not in host or is_protected())
 
     async def answer(method: str, path: str, headers: Mapping[str, str], body: bytes) -> Answer:
         if path in HEALTH_CHECKS:
@@ -45,7 +48,7 @@ def refuse_foreign(
         origin = headers.get("origin", host)
         if origin.rpartition("://")[2] != host:
             return _refusal(f"host is {host!r}, and origin {origin!r}; expected no other origin")
-        if not (is_known(_host_of(host)) or is_protected()):
+        if not is_known(_host_of(host)):
             expected = "an IP address, localhost, or a name in [server] allowed_hosts"
             return _refusal(f"host is {host!r}; expected {expected}")
 

@@ -133,12 +133,13 @@ async def test_a_server_without_tls_and_login_refuses_foreign_hosts(listen, expe
         assert await refused_hosts(server) == expected
 
 
-async def test_tls_or_a_login_lets_any_host_pass_but_no_other_origin(tmp_path, tls):
+async def test_beyond_loopback_tls_or_a_login_lets_any_host_pass_but_no_other_origin(tmp_path, tls):
+    public = {"listen": EVERYWHERE, "allow_insecure": True}
     login = {"authorization": f"Bearer {TOKEN}"}
-    async with served(tmp_path, root_token=TOKEN) as server:
+    async with served(tmp_path, root_token=TOKEN, **public) as server:
         assert await refused_hosts(server, **login) == []
         assert await refused_hosts(server, origin="https://evil.example", **login) == HOSTS
-    async with served(tmp_path, **tls) as server:
+    async with served(tmp_path, **tls, **public) as server:
         assert await refused_hosts(server, "https") == []
 
 
