@@ -16,7 +16,7 @@ from dengine_sm._base.defaults import is_given
 from dengine_sm._connect.target import history_in
 from dengine_sm.config import HistorySection, NodeSection, StateMachineSection
 
-PLAIN = {str, int, float, bool, dict, type(Path())}
+PLAIN = {str, int, float, bool, dict, tuple, type(Path())}
 COPIES = {
     "same": lambda one: one,
     "evolve": attrs.evolve,

@@ -27,13 +27,20 @@ LAST_RELEASE = "63ffb0d"
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
-_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ", "allowed_hosts = ")
+_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
+_UNRELEASED_KEYS = ("allowed_hosts = ",)
+
+
+def toml_for_last_release(config: NodeConfig) -> str:
+    """Return a configuration without the settings that the last release does not know."""
+    lines = config_to_toml(config).splitlines(keepends=True)
+    return "".join(line for line in lines if not line.startswith(_UNRELEASED_KEYS))
 
 
 def _toml_for_any_release(config: NodeConfig) -> str:
     """Return a configuration without the settings that came later."""
     later = r'(?m)^(max_range_bytes = .*|url = ""|create = true)\n'
-    return re.sub(later, "", config_to_toml(config).partition("[history]")[0])
+    return re.sub(later, "", toml_for_last_release(config).partition("[history]")[0])
 
 
 @cache

@@ -8,9 +8,7 @@ from contextlib import contextmanager
 
 import attrs
 import pytest
-from releases.processes import LAST_RELEASE, Release
-
-from dengine_sm.config import config_to_toml
+from releases.processes import LAST_RELEASE, Release, toml_for_last_release
 
 ANN, BOB, CAT, DAN, EVE = ([f"{name}@", text] for name, text in zip("ebdac", "53412", strict=True))
 
@@ -28,7 +26,7 @@ class Process:
     def start(self, name, *edits, run_tasks=False):
         config, file = self._database.config(self._directory, name), self._directory / "node.toml"
         config = attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=run_tasks))
-        file.write_text(config_to_toml(config))
+        file.write_text(toml_for_last_release(config))
         self.ask("start", name, str(file), edits)
 
     def restart(self, name, *edits, **options):
