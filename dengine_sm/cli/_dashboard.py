@@ -200,13 +200,13 @@ class _Pages:
 async def _serve(
     pages: _Pages, listen: str, log: Target | None, machine: str | None, as_json: bool
 ) -> None:
-    from dengine_sm.server._access import refuse_foreign
+    from dengine_sm.server._foreign_sites import refuse_foreign
 
     def announce() -> None:
         address = f"http://{server.address}/{pages.token}/"
         print_result(as_json, {"url": address}, [[address]])
 
-    server = Server({}, address=listen, web=refuse_foreign(pages, listen, ""))
+    server = Server({}, address=listen, web=refuse_foreign(pages, listen, ()))
     try:
         await server.start()
     except (OSError, ValueError, OverflowError) as exc:

@@ -19,7 +19,7 @@ from dengine_sm.etcd._large_responses import convert_answer
 from dengine_sm.etcd._services import VERSION
 from dengine_sm.etcd.messages import SERVICES
 from dengine_sm.rpc import Handler, RpcError, Status, StreamHandler, WebHandler
-from dengine_sm.rpc._web import Answer, url_query
+from dengine_sm.rpc._web import Answer, client_certificate, url_query
 
 _PATHS = {
     "KV": "kv/range kv/put kv/deleterange kv/txn kv/compaction",
@@ -94,7 +94,7 @@ class _JsonCall:
     headers: Mapping[str, str]
     requests: Iterator[bytes]
     peer: Any = None
-    peer_certificate: Any = None
+    peer_certificate: Any = attrs.field(factory=client_certificate.get)
     has_room: bool = False
     responses: asyncio.Queue[bytes | RpcError | None] = attrs.field(
         factory=lambda: asyncio.Queue(1)

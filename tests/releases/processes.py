@@ -28,7 +28,7 @@ _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
 _NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
-_UNRELEASED_KEYS = ("allowed_hosts = ",)
+_UNRELEASED_KEYS = ("accept_replay_until = ", "allowed_hosts = ", "forget_options = ")
 
 
 def toml_for_last_release(config: NodeConfig) -> str:
