@@ -3,12 +3,18 @@
 Arrays, integers, byte strings, text and null come out in the core deterministic encoding (RFC 8949
 §4.2). The rows, calls and effects of a `Machine` also have maps, which keep their insertion order,
 and floats, which are not shortened: equal values may have different bytes there.
+
+CBOR can refer to an earlier string or value, which `encode` never does. With such references, a few
+hundred bytes describe a value that takes forever to hash or to encode. So every decoder here
+refuses them, except `decode_logged_call`.
 """
 
 from __future__ import annotations
 
 import io
-from typing import Any, NoReturn
+from collections.abc import Callable
+from functools import partial
+from typing import IO, Any, NoReturn
 
 import cbor2
 
@@ -20,19 +26,30 @@ _DECODED_PER_BYTE = 100
 """The most memory that a byte needs once it is decoded: an empty dict, and its place in a list."""
 _MALFORMED = (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError)
 
-# These are the tags of CBOR that refer to an earlier item.
-_SHARED_STRING = 25
-_SHARED_VALUE = 29
+_REFUSED_TAGS = {25: "shared string", 30: "fraction", 35: "regular expression", 36: "MIME message"}
+"""The tags that `encode` never gets to write, and whose decoding can take minutes.
 
-_BIG_INTEGERS = 2, 3
-"""The tags of integers beyond 64 bits, whose bytes may be a shared string."""
-_LEFT_OUT = dict.fromkeys((_SHARED_STRING, _SHARED_VALUE, *_BIG_INTEGERS), lambda *_: None)
+cbor2 has a switch for shared values, but none for these.
+"""
+
+
+def _refuse_tag(name: str, *_: object) -> NoReturn:
+    raise ValueError(f"a {name} is not allowed")
+
+
+_GUARDS: dict[str, Any] = {
+    "value_sharing": False,
+    "semantic_decoders": {tag: partial(_refuse_tag, name) for tag, name in _REFUSED_TAGS.items()},
+}
 
 encode = cbor2.dumps
 """Encode a value as CBOR. For arrays, integers, bytes, text and None, that is deterministic."""
 
-decode_prefix = cbor2.loads
+decode_prefix: Callable[[bytes | memoryview], Any] = partial(cbor2.loads, **_GUARDS)
 """Decode the first item of bytes that were verified before; what follows it is ignored."""
+
+decode_next: Callable[[IO[bytes]], Any] = partial(cbor2.load, **_GUARDS)
+"""Decode the next item of a binary stream."""
 
 
 def encode_large(value: Any, size_bytes: int) -> bytes:
@@ -51,15 +68,15 @@ def encode_large(value: Any, size_bytes: int) -> bytes:
 def decode_pair(data: bytes) -> tuple[Any, Any]:
     """Decode the first two items of verified bytes; the second is None if there is only one."""
     stream = io.BytesIO(data)
-    first = cbor2.load(stream)
-    return first, cbor2.load(stream) if stream.tell() < len(data) else None
+    first = decode_next(stream)
+    return first, decode_next(stream) if stream.tell() < len(data) else None
 
 
 def split_first(data: bytes) -> tuple[Any, bytes]:
     """Decode the first item of untrusted bytes, and return it with the bytes that follow it."""
     stream = io.BytesIO(data)
     try:
-        return cbor2.load(stream), data[stream.tell() :]
+        return decode_next(stream), data[stream.tell() :]
     except _MALFORMED as exc:
         _refuse(data, exc)
 
@@ -71,19 +88,19 @@ def decode_any(data: bytes) -> Any:
         ValueError: the bytes are not valid CBOR.
     """
     try:
-        return cbor2.loads(data)
+        return decode_prefix(data)
     except _MALFORMED as exc:
         _refuse(data, exc)
 
 
-def decode_outline(data: bytes) -> Any:
-    """Do what `decode_any` does, but give None for each reference, and each big integer.
+def decode_logged_call(data: bytes) -> Any:
+    """Do what `decode_any` does, but follow references.
 
-    Use this for bytes whose sender may have no rights. Following references can take any amount of
-    time and memory.
+    A log of the format `machine NAME/1` holds calls as their clients encoded them. A call with
+    references has run then, so it has to run in a replay too.
     """
     try:
-        return cbor2.loads(data, semantic_decoders=_LEFT_OUT)
+        return cbor2.loads(data)
     except _MALFORMED as exc:
         _refuse(data, exc)
 
@@ -106,17 +123,6 @@ def _first_cause(error: BaseException) -> BaseException:
     return error if error.__cause__ is None else _first_cause(error.__cause__)
 
 
-def _refuse_reference(*_: object) -> NoReturn:
-    raise ValueError("a reference to an earlier item")
-
-
-_WITHOUT_REFERENCES = {_SHARED_STRING: _refuse_reference, _SHARED_VALUE: _refuse_reference}
-"""Refuses the tags that refer to an earlier string or value, which `encode` never writes.
-
-With them, a few hundred bytes can describe a value that takes forever to hash or to encode.
-"""
-
-
 def decode(data: bytes) -> Any:
     """Decode exactly one item that `encode` wrote.
 
@@ -124,7 +130,7 @@ def decode(data: bytes) -> Any:
         ValueError: the bytes are anything else.
     """
     try:
-        value = cbor2.loads(data, semantic_decoders=_WITHOUT_REFERENCES)
+        value = decode_prefix(data)
     except _MALFORMED as exc:
         _refuse(data, exc)
 

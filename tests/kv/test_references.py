@@ -27,7 +27,7 @@ EXPANDING = {
 def test_a_command_with_references_is_not_expanded(kind):
     tracemalloc.start()
     try:
-        with pytest.raises(ValueError, match=r"semantic tag 2[59]"):
+        with pytest.raises(ValueError, match=r"shared reference|semantic tag 25"):
             decode_command(EXPANDING[kind])
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:

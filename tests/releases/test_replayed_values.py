@@ -53,3 +53,35 @@ async def test_a_replay_has_the_error_without_the_field(tmp_path):
 
     assert replayed == "expected datetime, observed 1.5"
     assert new.endswith("Meeting.at: expected datetime, observed 1.5")
+
+
+NOTES = """
+class Notes(Machine, version=1):
+    lines: list[str]
+
+    @command
+    def add(self, first: str, second: str) -> bytes:
+        self.lines.append(first + second)
+        return bytes(100)
+
+    @query
+    def show(self) -> tuple[str, ...]:
+        return tuple(self.lines)
+"""
+SHARED_CALL = b"\x83\x01\x63add\x82\xd8\x1c\x62ab\xd8\x1d\x00"
+"""The call `add("ab", "ab")`, whose second argument is a reference to the first."""
+
+
+@pytest.mark.slow
+async def test_a_logged_call_is_replayed_although_it_is_past_the_limits(tmp_path, monkeypatch):
+    imports = IMPORTS.replace("StoredAs, Table, ", "").replace(", table", "")
+    write = WRITE.replace("execute(Diary.plan, 1)", f"propose({SHARED_CALL!r})")
+    (tmp_path / "notes.py").write_text(imports + NOTES + write.replace("Diary", "Notes"))
+    written = Release.from_history(tmp_path / "old").run(tmp_path / "notes.py", tmp_path / "data")
+    assert written.returncode == 0, written.stderr
+    notes = program(NOTES).Notes
+    monkeypatch.setattr("dengine_sm.application._model.result_size.MOST_RESULT_BYTES", 10)
+
+    async with node_of(notes, tmp_path / "data") as node:
+        assert await node.query(notes.show) == ("abab",)
+        assert not (await node.propose(SHARED_CALL)).succeeded

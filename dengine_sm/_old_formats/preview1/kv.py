@@ -16,7 +16,7 @@ from typing import Any
 
 import cbor2
 
-from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.codec import decode, decode_next, encode
 from dengine_sm._base.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
@@ -133,9 +133,9 @@ class KeyValueReplay:
         path = snapshot / "entries.cbor"
         try:
             with open(path, "rb") as file, self._errors():
-                self._load_header(cbor2.load(file))
+                self._load_header(decode_next(file))
                 count = 0
-                while len(block := cbor2.load(file)) == 3:
+                while len(block := decode_next(file)) == 3:
                     keys, values, timed = block
                     deadlines = {at: min(deadline, _LATEST_MS) for at, deadline in timed}
                     column = map(deadlines.get, range(len(keys)))

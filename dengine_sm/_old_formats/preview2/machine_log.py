@@ -85,7 +85,7 @@ class Replay(Evaluation):
             progress.advance(self._index, block.times[at])
             if times != (times := (progress.time_ms, progress.elapsed_ms)):
                 self.set_times(*times)
-            item = calls.decoded(data)
+            item = calls.logged(data)
             version = effects.switch_version(item)
             if version is not None and version == self._version():
                 progress.switched_at, progress.has_old_entries = self._index, version > 0
@@ -110,7 +110,7 @@ class Replay(Evaluation):
             self.sessions.expire(self.elapsed_ms, 1)
             while collect(self.rows, 10_000):
                 pass
-        if is_stale_switch or calls.sessions_to_close(data) is not None:
+        if is_stale_switch or calls.sessions_to_close(item) is not None:
             return False, None
         if type(item) is list and [*map(type, item)] in _ANNOUNCEMENTS and item[0] == "node":
             self._hear(*item[1:])

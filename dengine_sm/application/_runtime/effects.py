@@ -49,10 +49,10 @@ import attrs
 from dengine_sm._base.codec import (
     decode,
     decode_any,
+    decode_logged_call,
     decode_prefix,
     encode,
     encode_large,
-    split_first,
 )
 from dengine_sm.application._containers.layout import PART
 from dengine_sm.contract import Entry, LogId
@@ -446,7 +446,7 @@ def _skip_call(progress: Progress, entry: Entry) -> None:
     progress.advance(entry.index, (entry.time_ms, entry.elapsed_ms))
     progress.term = entry.term
     with suppress(ValueError):
-        if entry.data and switch_version(split_first(entry.data)[0]) is not None:
+        if entry.data and switch_version(decode_logged_call(entry.data)) is not None:
             progress.switched_at = entry.index
             return
     progress.has_old_entries |= bool(entry.data)
