@@ -34,6 +34,7 @@ import os
 import pkgutil
 import re
 import sys
+from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, BinaryIO, TextIO
@@ -70,6 +71,13 @@ _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "0": False}
 _URL = re.compile(r"(?:(?:https?|grpc|tcp)://|dns:///)?([^\s/@,]*):([0-9]{1,5})/?", re.IGNORECASE)
 _VARIABLE = re.compile(r"\$\{(\w+)\}|(?<![^/])\$([A-Za-z_]\w*)")
+
+MOST_TOML_BYTES = 1 << 20
+MOST_TOML_LEVELS = 32
+_LONG_DOTTED_KEY = re.compile(
+    rf"""(?:\.[ \t]*(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*){{{MOST_TOML_LEVELS}}}"""
+)
+"""Matches in a key of TOML that has more than `MOST_TOML_LEVELS` parts."""
 
 logger = logging.getLogger("dengine_sm.config")
 
@@ -277,6 +285,31 @@ def decode(data: bytes) -> str:
     except ValueError as exc:
         raise ValueError(f"line {len(lines) + 1}: {exc}") from None
     return "".join(lines)
+
+
+def read_toml(file: Path) -> dict[str, Any]:
+    """Read a TOML file; raise ValueError if it is malformed, too large or nested too deeply."""
+    import tomllib
+
+    with open(file, "rb") as stream:
+        data = stream.read(MOST_TOML_BYTES + 1)
+    if len(data) > MOST_TOML_BYTES:
+        raise ValueError(f"it is larger than the limit of {MOST_TOML_BYTES >> 20} MiB")
+
+    text = decode(data)
+    # The parser's time and memory grow with the square of a key's parts, so they are counted first.
+    if not _LONG_DOTTED_KEY.search(text):
+        with suppress(RecursionError):
+            table = tomllib.loads(text)
+            if _levels_of(table) <= MOST_TOML_LEVELS:
+                return table
+    raise ValueError(f"its keys or values are nested more than {MOST_TOML_LEVELS} levels deep")
+
+
+def _levels_of(value: object) -> int:
+    if isinstance(value, dict):
+        value = [*value.values()]
+    return 1 + max(map(_levels_of, value), default=0) if isinstance(value, list) else 0
 
 
 def import_object(place: str) -> Any:

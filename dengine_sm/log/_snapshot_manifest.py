@@ -292,7 +292,8 @@ class SnapshotManifest:
         ):
             await self.download(published, file)
             file.seek(0)
-            await in_thread(receive_files, file, directory)
+            # The node verifies the files later, when it publishes them.
+            await in_thread(partial(receive_files, verifies=False), file, directory)
         if published.has_sessions and not await in_thread(sessions_in, directory):
             raise SnapshotError("the published snapshot has lost its session table", path=directory)
 

@@ -14,7 +14,7 @@ from typing import IO, Protocol, cast
 
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError
-from dengine_sm.files import storage_errors
+from dengine_sm.files import is_clutter, storage_errors
 from dengine_sm.snapshots._checksums import (
     CHUNK_BYTES,
     METADATA,
@@ -29,6 +29,14 @@ from dengine_sm.snapshots._published import own_files
 
 _LEAST_OPEN_FILES = 16
 """`send_files` may keep at least this many files open, whatever limit the system reports."""
+MOST_METADATA_BYTES = 64 << 20
+"""The size limit of the file SNAPSHOT in an archive. A full session table takes a quarter of it."""
+MOST_HEADER_BYTES = 1 << 20
+"""The size limit of the tar headers of one file, which `tarfile` reads into memory."""
+_FILES_CHECKED_EARLY = 256
+"""After each of this many files, the files so far are compared with the checksum. The time for that
+grows with the square of their number.
+"""
 
 
 class ByteStream(Protocol):
@@ -121,13 +129,21 @@ def _opened_ahead(paths: list[Path]) -> Generator[IO[bytes]]:
             file.close()
 
 
-def receive_files(stream: ByteStream, directory: Path) -> None:
+def receive_files(stream: ByteStream, directory: Path, *, verifies: bool = True) -> None:
     """Unpack an archive of `send_files` into an empty directory, treating it as untrusted.
 
+    With `verifies`, the files are compared with the archive's metadata, if it has any, as they
+    arrive. Other programs may have added hidden files, so an archive with some need not match.
+
     Raises:
-        SnapshotError: the stream ends early, or has something else than plain files.
+        SnapshotError: the stream ends early, has something else than plain files, or is damaged.
     """
+    arrivals = _Arrivals()
+    has_clutter = False
     for name, content in _read_archive(stream):
+        has_clutter |= is_clutter(name)
+        chunks = arrivals.checked(name, content) if verifies else content
+
         path = directory / name
         with storage_errors(path, "write"):
             if os.path.lexists(path) and name not in os.listdir(directory):
@@ -135,7 +151,10 @@ def receive_files(stream: ByteStream, directory: Path) -> None:
                 advice = "use a file system that distinguishes letter case"
                 raise SnapshotError(f"{text}; {advice}", path=path)
             with open(path, "xb") as file:
-                file.writelines(content)
+                file.writelines(chunks)
+
+    if arrivals.metadata is not None and not has_clutter:
+        arrivals.verified()
 
 
 def verify_archive(stream: ByteStream) -> SnapshotMetadata:
@@ -144,24 +163,73 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
     Raises:
         SnapshotError: the archive is damaged, or is not a snapshot.
     """
-    files = []
-    metadata = None
+    arrivals = _Arrivals()
     for name, content in _read_archive(stream):
+        for _ in arrivals.checked(name, content):
+            pass
+    return arrivals.verified()
+
+
+class _Arrivals:
+    """Compares the files of an archive with its metadata, while they arrive.
+
+    The metadata has one checksum of all files, and no list of them. So a file is known to be
+    foreign if the files before it have matched that checksum; other damage shows at the end.
+    """
+
+    def __init__(self) -> None:
+        self.metadata: SnapshotMetadata | None = None
+        self._files: list[FileDigest] = []
+
+    def checked(self, name: str, content: Iterator[bytes]) -> Iterator[bytes]:
+        """Return a file's content, which the caller must read; raise if the file is foreign."""
         if name == METADATA:
-            metadata, _ = content_of(b"".join(content), Path(name))
-            continue
+            data = b"".join(content)
+            self.metadata, _ = content_of(data, Path(name))
+            return iter([data])
+
+        if len(self._files) <= _FILES_CHECKED_EARLY and not is_clutter(name) and self._matches():
+            raise SnapshotCorruptionError(f"damaged: its checksum does not cover the file {name!r}")
+        return self._hashed(name, content)
+
+    def verified(self) -> SnapshotMetadata:
+        """Return the metadata after the last file; raise unless the files match it."""
+        if self.metadata is None:
+            raise SnapshotError(f"not a snapshot: it has no file {METADATA}")
+        if not self._matches():
+            raise SnapshotCorruptionError("damaged: it does not match its checksum")
+        return self.metadata
+
+    def _matches(self) -> bool:
+        metadata = self.metadata
+        return metadata is not None and combined_checksum(self._files) == metadata.checksum
+
+    def _hashed(self, name: str, content: Iterator[bytes]) -> Iterator[bytes]:
         digest = hashlib.sha256()
-        size = 0
+        size_bytes = 0
         for chunk in content:
             digest.update(chunk)
-            size += len(chunk)
-        files.append(FileDigest(name, size, digest.digest()))
+            size_bytes += len(chunk)
+            yield chunk
+        self._files.append(FileDigest(name, size_bytes, digest.digest()))
 
-    if metadata is None:
-        raise SnapshotError(f"not a snapshot: it has no file {METADATA}")
-    if combined_checksum(files) != metadata.checksum:
-        raise SnapshotCorruptionError("damaged: it does not match its checksum")
-    return metadata
+
+class _HeaderGuard:
+    """A stream that refuses to be read far beyond the content of the latest file."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        self._stream = stream
+        self._position = 0
+        self.content_end = 0
+        """The position at which the headers of the next file begin."""
+
+    def read(self, size: int, /) -> bytes:
+        if self._position > self.content_end + MOST_HEADER_BYTES:
+            limit = f"{MOST_HEADER_BYTES >> 20} MiB"
+            raise SnapshotError(f"not a snapshot: a file's tar headers are larger than {limit}")
+        data = self._stream.read(size)
+        self._position += len(data)
+        return data
 
 
 def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
@@ -169,14 +237,21 @@ def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
 
     The stream cannot seek, so the caller must read each content before it asks for the next file.
     """
+    guard = _HeaderGuard(stream)
     with (
         _archive_errors(),
-        tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|", bufsize=CHUNK_BYTES) as tar,
+        tarfile.open(fileobj=cast("IO[bytes]", guard), mode="r|", bufsize=CHUNK_BYTES) as tar,
     ):
         for member in tar:
             name = member.name
-            if not is_file_name(name) or member.type != tarfile.REGTYPE:
-                raise SnapshotError(f"a received snapshot has a file named {name!r}: refused")
+            # A sparse file could unpack to any size, however small the archive is.
+            if not is_file_name(name) or member.type != tarfile.REGTYPE or member.issparse():
+                raise SnapshotError(f"a received snapshot has a file named {name!r:.200}: refused")
+            if name == METADATA and member.size > MOST_METADATA_BYTES:
+                sizes = f"{member.size} bytes, expected at most {MOST_METADATA_BYTES}"
+                raise SnapshotError(f"not a snapshot: its file {METADATA} has {sizes}")
+
+            guard.content_end = member.offset_data + member.size
             yield name, _read_member(cast("IO[bytes]", tar.extractfile(member)))
 
 
@@ -190,5 +265,5 @@ def _read_member(file: IO[bytes]) -> Iterator[bytes]:
 def _archive_errors() -> Iterator[None]:
     try:
         yield
-    except tarfile.TarError as exc:
+    except (tarfile.TarError, RecursionError) as exc:  # `tarfile` recurses for each extra header
         raise SnapshotError(f"not a whole snapshot: {exc}") from exc

@@ -113,6 +113,17 @@ def test_the_header_and_the_columns_may_have_any_letter_case(books, file, monkey
     assert books.query(Audited.stored) == {1: Payment("Ann", date(2030, 1, 31), Decimal(5))}
 
 
+@pytest.mark.parametrize("row", ["x" * 300, '"a\n",' * 60])
+@pytest.mark.parametrize(("before", "line"), [("", 1), (f"{HEADER}1,Ann,2030-01-31,5\n", 3)])
+def test_a_row_past_the_limit_stops_the_import(
+    books, tmp_path, file, monkeypatch, before, line, row
+):
+    monkeypatch.setattr(import_csv, "MAX_ROW_CHARS", 30)
+    file.write_text(before + row)
+    with pytest.raises(SystemExit, match=f"line {line}: a row may have 30 characters"):
+        import_csv.main(str(tmp_path / "data"), str(file))
+
+
 def test_a_refused_first_row_is_quoted(books, file):
     for row in ("sep=;", "Payments of May,,,", "id;Custmer;day;amount", 'id,"customer'):
         file.write_text(f"\n,,,\n{row}\n{HEADER}", "utf-8-sig")
