@@ -17,7 +17,7 @@ DEngineError
 ├── CommitLogError               the log refused; nothing was committed
 ├── ProposalOutcomeUnknown       the command may or may not be committed
 ├── SessionExpiredError          the state does not know a session any more
-├── ResultLostError              a session's command was applied once, and its result is gone
+├── ResultLostError              a command was applied once, and its result is gone
 ├── QueryError                   a custom state machine cannot answer this query
 ├── UnsupportedError             the state machine does not have what a call needs
 ├── RevisionError                a revision of the key-value store is too old, or in the future
@@ -76,9 +76,9 @@ class BatchError(DEngineError):
 
 
 class ResultLostError(DEngineError):
-    """A session's command was committed and applied once, but its result is no longer known.
+    """A command was committed and applied once, but its result is lost or too large to send.
 
-    Do not send the command again. The session stays usable.
+    Do not send the command again. Its session stays usable.
     """
 
 

@@ -61,6 +61,11 @@ class Commands:
         """
         self._trial: asyncio.Future[bool] | None = None
 
+    @property
+    def has_keys(self) -> bool:
+        """Whether the machine is known to execute key-value commands."""
+        return self._has_keys
+
     def submit(self, command: bytes) -> asyncio.Future[ApplyResult]:
         """Propose a command, and return the future of its result; see `propose_many` for errors."""
         if self._has_keys:

@@ -18,6 +18,7 @@ from dengine_sm._server_parts.quota import Space
 from dengine_sm.etcd._large_responses import convert_answer
 from dengine_sm.etcd._services import VERSION
 from dengine_sm.etcd.messages import SERVICES
+from dengine_sm.kv._commands import TOO_DEEP
 from dengine_sm.rpc import Handler, RpcError, Status, StreamHandler, WebHandler
 from dengine_sm.rpc._web import Answer, client_certificate, url_query
 
@@ -246,8 +247,12 @@ def _requests(called: Any, body: bytes) -> Iterator[bytes]:
             _check_bytes(called.input_type, value)
             yield ParseDict(value, new_message(), ignore_unknown_fields=True).SerializeToString()
             offset = _SPACE.match(text, end).end()  # type: ignore[union-attr]  # it always matches
-    except (ValueError, TypeError, RecursionError, ParseError) as exc:
-        raise RpcError(Status.INVALID_ARGUMENT, str(exc)) from exc
+    except RecursionError as exc:
+        raise RpcError(Status.INVALID_ARGUMENT, TOO_DEEP) from exc
+    except (ValueError, TypeError, ParseError) as exc:
+        # Only a transaction can reach protobuf's own limit, whose error repeats every level.
+        text = TOO_DEEP if "Message too deep" in str(exc) else str(exc)
+        raise RpcError(Status.INVALID_ARGUMENT, text) from exc
 
 
 def _check_bytes(kind: Any, value: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+from dengine_sm._base.limits import MOST_OPERATIONS
 from dengine_sm.api import encode_long, field_head
 from dengine_sm.etcd._errors import error, rejection
 from dengine_sm.etcd.messages import pb
@@ -20,11 +21,11 @@ from dengine_sm.kv import (
     Transaction,
     TransactionAnswer,
 )
-from dengine_sm.kv._commands import Operation
+from dengine_sm.kv._commands import MOST_LEVELS, TOO_DEEP, TOO_MANY, Operation
 from dengine_sm.kv._results import KEY_NOT_FOUND, LEASE_NOT_FOUND, Answer
 from dengine_sm.rpc import RpcError, Status
 
-_MOST_OPERATIONS = 128
+_MOST_IN_A_LIST = 128
 """The maximum length of a transaction's list of comparisons, and of each of its branches."""
 _ORDERS = ("none", "ascend", "descend")
 _SORT_TARGETS = ("key", "version", "create", "mod", "value")
@@ -110,8 +111,31 @@ def delete_of(request: Any) -> Delete:
 
 def transaction_of(request: Any) -> Transaction:
     """Convert etcd's `TxnRequest` to the key-value machine's `Transaction`."""
-    if max(map(len, (request.compare, request.success, request.failure))) > _MOST_OPERATIONS:
-        raise error(Status.INVALID_ARGUMENT, "too many operations in txn request")
+    _check_size(request)
+    return _transaction_of(request)
+
+
+def _check_size(request: Any) -> None:
+    """Refuse a transaction that has too many levels or operations, before it is converted."""
+    count = 0
+    pending = [(request, 1)]
+    while pending:
+        transaction, level = pending.pop()
+        lengths = len(transaction.compare), len(transaction.success), len(transaction.failure)
+        count += sum(lengths)
+        if max(lengths) > _MOST_IN_A_LIST:
+            raise error(Status.INVALID_ARGUMENT, "too many operations in txn request")
+        if count > MOST_OPERATIONS:
+            raise error(Status.INVALID_ARGUMENT, TOO_MANY)
+        if level > MOST_LEVELS and any(lengths):
+            raise error(Status.INVALID_ARGUMENT, TOO_DEEP)
+
+        for operation in (*transaction.success, *transaction.failure):
+            if operation.HasField("request_txn"):
+                pending.append((operation.request_txn, level + 1))
+
+
+def _transaction_of(request: Any) -> Transaction:
     return Transaction(
         tuple(map(_compare_of, request.compare)),
         tuple(map(_operation_of, request.success)),
@@ -139,7 +163,7 @@ def _operation_of(operation: Any) -> Operation:
         case "request_delete_range":
             return delete_of(operation.request_delete_range)
         case "request_txn":
-            return transaction_of(operation.request_txn)
+            return _transaction_of(operation.request_txn)
     raise rejection(KEY_NOT_FOUND)
 
 

@@ -22,6 +22,9 @@ from dengine_sm.kv._results import COMPACTED
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
 
+MOST_WATCHES = 20_000
+"""The most watches that one stream may have at a time."""
+_WAITING_ANSWERS = 64
 _RESPONSE_BYTES = 1 << 20
 """The size at which a watch's response ends.
 
@@ -94,6 +97,8 @@ class WatchStream:
         self._encoded_header = store.encoded_header
         self._woken = woken
         self._watches: dict[int, _Watch] = {}
+        self._wanting_notices = 0
+        """The number of watches that want progress notifications."""
         self._next_id = 0
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
         self._ready: dict[int, _Watch] = {}
@@ -118,9 +123,10 @@ class WatchStream:
 
     async def _receive(self) -> None:
         while True:
-            # Read no further request until the answers are sent, so that a client that does not
-            # read cannot fill the queue.
-            await self._answers.join()
+            # Read no further request while many answers wait, so that a client that does not read
+            # cannot fill the queue.
+            if self._answers.qsize() >= _WAITING_ANSWERS:
+                await self._answers.join()
             try:
                 request = await anext(self._call)
             except StopAsyncIteration:
@@ -182,6 +188,8 @@ class WatchStream:
             problem = "mvcc: watcher range is empty"
         elif request.watch_id in self._watches and request.watch_id:
             problem = "mvcc: duplicate watch ID provided on the WatchStream"
+        elif len(self._watches) >= MOST_WATCHES:
+            problem = f"too many watches: a stream may have {MOST_WATCHES}; open another stream"
 
         if problem:
             self._refuse_new(revision, problem)
@@ -206,6 +214,7 @@ class WatchStream:
         watch.takes_fragments = request.fragment
         watch.wants_notices = request.progress_notify
         self._watches[watch_id] = watch
+        self._wanting_notices += watch.wants_notices
         self._feed.add(watch)
         if watch.is_behind:
             self._wake(watch_id)
@@ -228,7 +237,9 @@ class WatchStream:
             self._woken.set()
 
     def _remove(self, watch_id: int) -> None:
-        self._feed.remove(self._watches.pop(watch_id))
+        watch = self._watches.pop(watch_id)
+        self._wanting_notices -= watch.wants_notices
+        self._feed.remove(watch)
         self._ready.pop(watch_id, None)
 
     def _free_id(self) -> int:
@@ -265,10 +276,9 @@ class WatchStream:
             await self._wait(notices_at)
 
     async def _wait(self, until: float) -> None:
-        has_notices = any(watch.wants_notices for watch in self._watches.values())
         self._is_waiting = True
         try:
-            async with asyncio.timeout_at(until if has_notices else None):
+            async with asyncio.timeout_at(until if self._wanting_notices else None):
                 await self._woken.wait()
         except TimeoutError:
             pass

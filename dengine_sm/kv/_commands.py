@@ -77,6 +77,7 @@ session has executed a higher sequence. There is no value for a malformed comman
 
 from __future__ import annotations
 
+import re
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
@@ -85,7 +86,8 @@ from typing import Any, Literal, TypeAlias, get_args
 
 import attrs
 
-from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.codec import decode, decode_any, encode
+from dengine_sm._base.limits import MOST_OPERATIONS
 
 COMMAND_SET = "kv/3"
 
@@ -343,8 +345,15 @@ _DEFAULTS = {
     command: tuple(field.default for field in attrs.fields(command)) for command in _NUMBERS
 }
 _COMMANDS = get_args(Command)
-_MOST_LEVELS = 16
-"""The greatest depth to which transactions may be nested."""
+MOST_LEVELS = 16
+"""The greatest depth to which transactions may be nested; a session takes one of the levels.
+
+A logged command that is deeper is rejected, so this number is part of the log's format.
+"""
+TOO_DEEP = f"transactions are nested too deeply: expected at most {MOST_LEVELS} levels"
+TOO_MANY = f"too many operations: expected at most {MOST_OPERATIONS} in a transaction"
+_MAY_NEST = re.compile(rb"[\x81-\x84][%c%c]" % (_NUMBERS[Transaction], _NUMBERS[InSession]))
+"""Matches the first bytes of an encoded transaction, and of a command in a session."""
 
 
 def encode_command(command: Command) -> bytes:
@@ -352,7 +361,7 @@ def encode_command(command: Command) -> bytes:
 
     Raises:
         TypeError: a field has a type that the command set does not know.
-        ValueError: a field has a value that it cannot have.
+        ValueError: a field has a value that it cannot have, or a transaction exceeds a limit.
     """
     # A put without options is the usual command, and `encode_put` takes a third of the time.
     if (
@@ -367,7 +376,40 @@ def encode_command(command: Command) -> bytes:
 
     if type(command) not in _COMMANDS:
         raise TypeError(f"expected a command of {COMMAND_SET}, observed {command!r}")
-    return encode(_to_array(command))
+    array = _to_array(command, 0)
+    encoded = encode(array)
+    if len(encoded) > MOST_OPERATIONS:
+        _check_count(array)
+    return encoded
+
+
+def check_operations(commands: Iterable[bytes]) -> None:
+    """Raise ValueError if an encoded transaction has too many operations.
+
+    This is for commands that arrive from clients. `decode_command` has no such limit, because it
+    also reads the log.
+    """
+    for command in commands:
+        # Each operation takes a byte or more, so a short command need not be decoded.
+        if len(command) > MOST_OPERATIONS and _MAY_NEST.match(command):
+            try:
+                array = decode_any(command)
+            except ValueError:
+                continue  # the machine rejects it
+            _check_count(array)
+
+
+def _check_count(array: object) -> None:
+    """Raise ValueError if a command's CBOR array has too many comparisons and operations."""
+    count = -1  # the command itself does not count
+    pending = [array]
+    while pending:
+        part = pending.pop()
+        if type(part) is list and part:
+            count += type(part[0]) is int and part[0] != _NUMBERS[InSession]
+            if count > MOST_OPERATIONS:
+                raise ValueError(TOO_MANY)
+            pending += part
 
 
 def encode_put(key: bytes, value: bytes) -> bytes:
@@ -375,7 +417,10 @@ def encode_put(key: bytes, value: bytes) -> bytes:
     return b"\x83\x01" + encode(key) + encode(value)
 
 
-def _to_array(command: Any) -> list[Any]:
+def _to_array(command: Any, level: int) -> list[Any]:
+    if level > MOST_LEVELS:
+        raise ValueError(TOO_DEEP)
+
     number = _NUMBERS[type(command)]
     array: list[Any] = [number]
     size = 1
@@ -386,9 +431,9 @@ def _to_array(command: Any) -> list[Any]:
         value = getattr(command, field.name)
         _check(f"{type(command).__name__}.{field.name}", value, accepted, default)
         if isinstance(accepted, list):
-            value = [_to_array(part) for part in value]
+            value = [_to_array(part, level + 1) for part in value]
         elif type(value) in _NUMBERS:
-            value = _to_array(value)
+            value = _to_array(value, level + 1)
         array.append(value)
         if getattr(command, field.name) != default:
             size = len(array)
@@ -432,7 +477,7 @@ def decode_command(data: bytes) -> Command:
 
 def _from_array(array: Any, classes: Iterable[type], level: int) -> Any:
     """Build a command from its decoded CBOR array; it must be an instance of one of `classes`."""
-    if type(array) is not list or not array or type(array[0]) is not int or level > _MOST_LEVELS:
+    if type(array) is not list or not array or type(array[0]) is not int or level > MOST_LEVELS:
         raise ValueError("no array that begins with a number")
 
     number, *fields = array

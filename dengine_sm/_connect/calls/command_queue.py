@@ -722,9 +722,8 @@ class CommandQueue:
 
         None means that the command has not run, and is repeated in another session.
         """
-        assert call.session is not None
-        session_id = call.session[0]
-        if refusal.value == RESULT_LOST:
+        session_id = call.session[0] if call.session else 0
+        if refusal.value == RESULT_LOST:  # an oversized result is refused without a session too
             self._release_session(call)
             return result_lost(session_id)
 

@@ -17,6 +17,7 @@ from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
+from dengine_sm.node._commands.result_limit import sendable
 from dengine_sm.node._commands.session_request import refusing_format, request_for
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import IS_CUSTOM
@@ -93,7 +94,7 @@ class CustomSender(Sender):
             proposals = map(core.propose_envelope, commands)
             results = await asyncio.gather(*proposals, return_exceptions=True)
             return [
-                result if isinstance(result, ApplyResult) else command_error(result)
+                sendable(result) if isinstance(result, ApplyResult) else command_error(result)
                 for result in results
             ]
 
@@ -107,7 +108,7 @@ class CustomSender(Sender):
         outcomes: list[ApplyResult | Exception] = []
         for count, future in parts:
             try:
-                outcomes += await future
+                outcomes += map(sendable, await future)
             except Exception as exc:
                 outcomes += [command_error(exc)] * count
 
