@@ -271,6 +271,13 @@ class Printer(Machine):
         return Report(pages={1: [Page("x" * (size // 4))] * 4})
 
     @command
+    def jam(self, size: int) -> bool:
+        self.jobs += 1
+        if size > RESULT_BYTES:
+            raise Rejected("x" * size)
+        return True
+
+    @command
     def add(self, pages: list[list[str]]) -> None:
         self.jobs += len(pages)
 
@@ -279,7 +286,7 @@ class Printer(Machine):
         return self.jobs
 
 
-@pytest.mark.parametrize("method", [Printer.print, Printer.report])
+@pytest.mark.parametrize("method", [Printer.print, Printer.report, Printer.jam])
 async def test_an_oversized_result_rolls_a_command_back(tmp_path, method, caplog):
     async with serving(tmp_path, Printer) as (node, client):
         for caller in node, client, node.once("a"), client.once("a"):

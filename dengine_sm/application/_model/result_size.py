@@ -23,19 +23,25 @@ class ResultTooLargeError(Exception):
 
 
 def finish_limited(finish: Callable[[Any], Any], result: object) -> Any:
-    """Return `finish(result)`, or raise `ResultTooLargeError` if the result is too large.
+    """Return `finish(result)`, unless `require_small` raises for the result."""
+    if type(result) not in _SCALARS:
+        require_small(result)
+    return finish(result)
+
+
+def require_small(result: object) -> None:
+    """Raise `ResultTooLargeError` if a result, or the fields of a rejection, exceed the limit.
 
     The objects are measured instead of their encoding. So the limit is the same for a caller in
     this process, whose result is never encoded.
     """
-    if type(result) not in _SCALARS:
-        with suppress(RecursionError):  # `finish` explains a result that holds itself
-            if _room_after([result], MOST_RESULT_BYTES) < 0:
-                raise ResultTooLargeError(
-                    f"the command's result is larger than the limit of {MOST_RESULT_BYTES >> 20} "
-                    "MiB, so the command was rolled back; return less, and query the rest"
-                )
-    return finish(result)
+    # The encoder explains a result that holds itself, or has a field without a value.
+    with suppress(RecursionError, AttributeError):
+        if _room_after([result], MOST_RESULT_BYTES) < 0:
+            raise ResultTooLargeError(
+                f"the command's result is larger than the limit of {MOST_RESULT_BYTES >> 20} MiB, "
+                "so the command was rolled back; return less, and query the rest"
+            )
 
 
 def _room_after(values: Collection[object], room_bytes: int) -> int:
