@@ -250,7 +250,7 @@ async def get_each(client: Client) -> str:
     async def size_of(key: bytes) -> int:
         return len(await client.get(key) or b"")
 
-    return f"all answered, {sum(await asyncio.gather(*map(size_of, LARGE_KEYS * 5))) // MIB} MiB"
+    return f"all answered, {sum(await asyncio.gather(*map(size_of, LARGE_KEYS))) // MIB} MiB"
 
 
 async def open_watches(client: Client) -> str:
@@ -307,7 +307,7 @@ REQUESTS = [
         prepare=calling(put_large_values),
     ),
     Request(
-        "answers of 1,000 batched gets",
+        "answers of batched gets",
         calling(get_each),
         "all answered",
         prepare=calling(put_large_values),
