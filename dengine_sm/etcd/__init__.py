@@ -8,7 +8,9 @@ The node reports version 3.7, and has its `RangeStream`. It differs from etcd in
   compaction. Older revisions return etcd's *compacted* error.
 - A request may be 4 MiB (1.5 MiB in etcd); see `max_request_bytes`. `_large_responses.py` has the
   limits of responses.
-- A transaction is refused if it continues to read after scanning 1,048,576 keys.
+- A transaction is refused if it continues to read after scanning 1,048,576 keys. It may be nested
+  16 levels deep, and have 250,000 operations in all.
+- A stream may have 20,000 watches.
 - `RangeStream` returns keys in key order even if a sort target is given without a sort order.
 - Watches with `progress_notify` get a notification every second while idle (10 minutes in etcd).
 - `endpoint hashkv` is equal on all nodes, but differs from etcd's hash.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from google.protobuf.message import DecodeError
+
 from dengine_sm._server_parts.quota import NO_SPACE_TEXT, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
@@ -13,6 +15,7 @@ from dengine_sm.errors import (
     UnsupportedError,
 )
 from dengine_sm.kv import _results
+from dengine_sm.kv._commands import TOO_DEEP
 from dengine_sm.node import CutOffError
 from dengine_sm.rpc import RpcError, Status
 from dengine_sm.users import NOT_LOGGED_IN
@@ -49,6 +52,8 @@ def refusal(problem: Exception) -> RpcError | None:
             return error(Status.PERMISSION_DENIED, "permission denied")
         case RpcError():
             return problem
+        case DecodeError() if "MaxDepth" in str(problem):  # only a transaction can nest
+            return error(Status.INVALID_ARGUMENT, TOO_DEEP)
         case RevisionError():
             is_compacted = str(problem).startswith(_results.COMPACTED.decode())
             return rejection(_results.COMPACTED if is_compacted else _results.FUTURE_REVISION)

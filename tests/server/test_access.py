@@ -240,8 +240,11 @@ COMMANDS = [
     (encode_command(Transaction((), (Transaction((), (Put(b"a", b""),)),))), "write:a"),
     (b"of another machine", "root"),
     (bytes.fromhex("830164" + b"take".hex() + "80"), None),  # [1, "take", []]
-    (cbor2.dumps([1, "take", [2**70, 2**70]], string_referencing=True), None),
-    (cbor2.dumps([1, "take", [["twice"]] * 2], string_referencing=True, value_sharing=True), None),
+    (cbor2.dumps([1, "take", [2**70, 2**70]], string_referencing=True), "root"),
+    (
+        cbor2.dumps([1, "take", [["twice"]] * 2], string_referencing=True, value_sharing=True),
+        "root",
+    ),
     (bytes.fromhex("850165" + b"takes".hex() + "800101"), "call:takes"),
     (bytes.fromhex("83646e6f6465616101"), "root"),  # ["node", "a", 1]: of the node itself
 ]
@@ -275,7 +278,7 @@ def with_endless_key(start):
     ("start", "missing"),
     [
         (b"\x83\x01\x43key", "root"),
-        (b"\x83\x01\x65takes\x81", "call:takes"),
+        (b"\x83\x01\x65takes\x81", "root"),
         (b"\x82\x65close\x81", "root"),
     ],
 )
