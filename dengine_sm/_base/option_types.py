@@ -10,6 +10,7 @@ unit.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 import typing
 from collections import abc, deque
@@ -19,7 +20,7 @@ from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from pathlib import PurePath
 from types import NoneType, UnionType
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeGuard
 from uuid import UUID
 
 import attrs
@@ -50,6 +51,47 @@ COLLECTIONS: Mapping[object, Callable[[list[Any]], object]] = {
 PATHS = (os.PathLike, PurePath)
 
 REMEDY = "declare it as str, or give it attrs.field(converter=...)"
+
+
+def has_fields(cls: object) -> TypeGuard[type]:
+    """Tell whether an object is an attrs class or a dataclass, and so can declare options."""
+    return isinstance(cls, type) and (attrs.has(cls) or dataclasses.is_dataclass(cls))
+
+
+def fields_of(cls: type) -> tuple[attrs.Attribute[Any], ...]:
+    """Return the fields of an attrs class or a dataclass as attrs has them, with resolved types.
+
+    Raises:
+        NameError: an annotation names something that is not imported at run time.
+    """
+    if not attrs.has(cls):
+        cls = _as_attrs_class(cls)
+    elif any(isinstance(field.type, str) for field in attrs.fields(cls)):
+        attrs.resolve_types(cls)
+    return tuple(attrs.fields(cls))
+
+
+@functools.lru_cache(256)
+def _as_attrs_class(cls: type) -> type:
+    """Return an attrs class that has the fields of a dataclass."""
+    types = typing.get_type_hints(cls)
+    fields = {
+        field.name: attrs.field(
+            default=_default_of(field),
+            type=types[field.name],
+            init=field.init,
+            repr=field.repr,
+            metadata=field.metadata,
+        )
+        for field in dataclasses.fields(cls)
+    }
+    return attrs.make_class(cls.__name__, fields, kw_only=True, init=False)
+
+
+def _default_of(field: dataclasses.Field[Any]) -> Any:
+    if field.default_factory is not dataclasses.MISSING:
+        return attrs.Factory(field.default_factory)
+    return attrs.NOTHING if field.default is dataclasses.MISSING else field.default
 
 
 def origin_of(type_: Annotation) -> Any:

@@ -41,7 +41,7 @@ class Backend:
     survives: Survives = attrs.field(default=Survives.NOTHING, converter=Survives)
     """Which crashes the stored state survives."""
     options: type = NoOptions
-    """An attrs class whose fields have defaults. The loader fills it from the configuration."""
+    """An attrs class or a dataclass with defaults. The loader fills it from the configuration."""
     contract_version: int = OLDEST_CONTRACT_VERSION
     """The version of the contract that the plugin was written for, as a literal number."""
     summary: str = ""
@@ -103,7 +103,7 @@ class LogBackend:
     factory: Callable[[Path, Any], CommitLog]
     """Constructs the log from a directory and the options, and touches no file or network."""
     options: type = NoOptions
-    """An attrs class, which the loader fills from `[log.options]`."""
+    """An attrs class or a dataclass, which the loader fills from `[log.options]`."""
     summary: str = ""
     """One line for `dengine-sm backends`."""
     local_servers: Callable[[Path, int], LocalServers] | None = None

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,10 +13,20 @@ import attrs
 from dengine_sm._base.signatures import attribute, class_of
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._capabilities import engine_of
+from dengine_sm._loader.class_options import (
+    Factory,
+    annotated_options,
+    installed_backend,
+    options_parameter,
+    registers,
+    unknown_options,
+    with_options,
+)
 from dengine_sm._loader.discovery import find, installed_spelling
-from dengine_sm._loader.hooks import Backend, LogBackend
+from dengine_sm._loader.hooks import Backend, LogBackend, NoOptions
 from dengine_sm._loader.options import (
     SetOptions,
+    refuse_options,
     set_options,
     structure_options,
     warn_of_unreadable,
@@ -23,8 +35,8 @@ from dengine_sm._loader.origins import origins_of
 from dengine_sm._loader.outage import mask_of
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
-from dengine_sm._loader.trial_run import check_machine
-from dengine_sm._simple.boundary import adapter_of, construct, is_plain_object
+from dengine_sm._loader.trial_run import InstanceTrial, check_machine
+from dengine_sm._simple.boundary import construct, is_plain_object, whole_machine
 from dengine_sm._simple.plain import plain_class_of
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import (
@@ -34,7 +46,7 @@ from dengine_sm.contract import (
     Survives,
     destroy_method,
 )
-from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
+from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError, PluginError
 from dengine_sm.log.contract import CommitLog
 
 ON = " on "
@@ -45,6 +57,8 @@ DEFAULT_STORAGE = ("file", "memory", "machine")
 
 The loader gives a `Machine` on these backends no trial run.
 """
+
+_UNSET = StateMachineSection()
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -60,6 +74,14 @@ class _Configured(NamedTuple):
     def create(self, directory: Path) -> StateMachine:
         """Construct a machine of the backend."""
         return self.backend.create(directory, self.options)
+
+
+class UncheckedSource(NamedTuple):
+    """A configured state machine that has had no trial run."""
+
+    source: MachineSource
+    options: object
+    """The object that the machine gets as its options, or None."""
 
 
 # A backend that is selected by name
@@ -91,18 +113,23 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
-    configured = _configured(name, table)
+    backend = find(Backend, name)
+    unchecked = _source_of(backend, table)
     if is_thorough:
-        warn_of_unreadable(configured.backend)
+        warn_of_unreadable(name, backend.options)
+    return _checked(*unchecked, is_thorough=is_thorough)
 
+
+def _source_of(backend: Backend, table: object) -> UncheckedSource:
+    configured = _configured(backend, table)
     source = MachineSource(
-        name,
+        backend.name,
         configured.create,
-        configured.backend.survives,
+        backend.survives,
         options=configured.names,
-        plugins=origins_of(Backend, name),
+        plugins=origins_of(Backend, backend.name),
     )
-    return _checked(source, configured.options, is_thorough=is_thorough)
+    return UncheckedSource(source, configured.options)
 
 
 def options_set_by(name: str, table: object) -> SetOptions:
@@ -113,12 +140,12 @@ def options_set_by(name: str, table: object) -> SetOptions:
     Raises:
         PluginError, ConfigError: see `NodeBuilder.build`.
     """
-    return _configured(name, table).names
+    return _configured(find(Backend, name), table).names
 
 
-def _configured(name: str, table: object) -> _Configured:
-    """Find a backend, check its contract version, and convert a table to its options object."""
-    backend = find(Backend, name)
+def _configured(backend: Backend, table: object) -> _Configured:
+    """Check a backend's contract version, and convert a table to its options object."""
+    name = backend.name
     if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
             f"backend {name!r} was made for version {backend.contract_version} of the contract, "
@@ -154,17 +181,100 @@ def _checked(
 
 def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     """Check a state machine that the program gives: a class, a function or an instance."""
-    is_instance = _is_instance(machine)
-    name = class_of(machine).__name__ if is_instance else _name_of_factory(machine)
-    if section != StateMachineSection():
-        logger.warning("[state_machine] has no effect: the program has chosen %s", name)
+    if _is_instance(machine):
+        source = _instance_source(machine)
+    else:
+        source = _checked(*class_source(machine, section))
 
-    if not is_instance:
-        return _checked(MachineSource(name, machine, declared_survives(machine)))
+    names_another = section.backend not in (_UNSET.backend, source.options.backend)
+    if names_another or section.storage or (section.options and not source.options.backend):
+        logger.warning("[state_machine] has no effect: the program has chosen %s", source.name)
+    return source
 
-    instance = adapter_of(machine)
+
+def _instance_source(machine: object) -> MachineSource:
+    """Check the methods of an instance; it gets its trial run before the node first resets it."""
+    name = class_of(machine).__name__
+    instance = whole_machine(machine)
     check_instance(name, instance)
-    return MachineSource(name, lambda _: instance, Survives.NOTHING, is_one_instance=True)
+
+    return MachineSource(
+        name,
+        lambda _: instance,
+        Survives.NOTHING,
+        is_one_instance=True,
+        reset=InstanceTrial(name).reset,
+    )
+
+
+def class_source(factory: Factory, section: StateMachineSection) -> UncheckedSource:
+    """Configure a class or a function with the options of a section, and construct nothing.
+
+    Raises:
+        ConfigError: the options do not fit, the class takes none, or their type is unknown.
+        PluginError: the class of the options is wrong.
+    """
+    name = _name_of_factory(factory)
+    as_given = MachineSource(name, factory, declared_survives(factory))
+
+    backend = backend_of_class(factory, section)
+    if backend is None:
+        # A function may have read the section by itself.
+        if isinstance(factory, type) and isinstance(section.options, Mapping):
+            refuse_options(name, section.options)
+        return UncheckedSource(as_given, None)
+
+    # A default of the parameter holds as long as no option is configured.
+    parameter = options_parameter(factory)
+    if not section.options and parameter and parameter.default is not parameter.empty:
+        names = set_options(backend, {}, parameter.default)
+        return UncheckedSource(attrs.evolve(as_given, options=names), None)
+
+    return _source_of(backend, section.options)
+
+
+def backend_of_class(factory: Factory, section: StateMachineSection) -> Backend | None:
+    """Return the backend as which a class runs with options; None if the class takes none.
+
+    That is the installed backend that registers the class, or else a new one. The new one has the
+    name of the configured backend, if there is one, because the class then stands in for that
+    backend's own, as an edited copy does.
+
+    Raises:
+        ConfigError: the class needs options, but nothing declares their type.
+    """
+    parameter = options_parameter(factory)
+    is_required = parameter is not None and parameter.default is parameter.empty
+    needs_options = is_required or bool(section.options)
+
+    configured = _backend_with_options(section.backend)
+    if configured and registers(factory, configured):
+        return configured
+    if installed := installed_backend(factory, searches_all=needs_options):
+        return installed
+    if parameter is None:
+        return None
+
+    name = _name_of_factory(factory)
+    options = annotated_options(factory) or (configured.options if configured else None)
+    if options is not None:
+        name = configured.name if configured else name
+        return Backend(name, with_options(factory), declared_survives(factory), options)
+
+    if needs_options and parameter.name == "options":
+        raise unknown_options(name, parameter)
+    return None
+
+
+def _backend_with_options(name: str) -> Backend | None:
+    """Return the backend of a name if it is a custom state machine with options, or may be one."""
+    if name in DEFAULT_STORAGE:
+        return None
+
+    with suppress(PluginError):
+        backend = find(Backend, name)
+        return None if backend.options is NoOptions or backend.on_engine else backend
+    return None
 
 
 def _is_instance(machine: object) -> bool:
@@ -213,7 +323,7 @@ def machine_on_storage(
     assert on_engine is not None
 
     storage_name = _storage_name(name, application, section)
-    storage = _configured(storage_name, section.options)
+    storage = _configured(find(Backend, storage_name), section.options)
     if getattr(storage.options, "history_bytes", None) is not None:
         logger.warning("state_machine.options.history_bytes has no effect on a Machine")
 

@@ -14,6 +14,7 @@ import attrs
 
 from dengine_sm._base import inputs, option_types
 from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.option_types import fields_of, has_fields
 from dengine_sm._base.structuring import field_names, structure, unreadable_fields
 from dengine_sm._loader.hooks import Backend, LogBackend
 from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
@@ -27,7 +28,8 @@ configuration lacks such an option, so `set_options` leaves the option out.
 
 _LOCATION_NAME = re.compile(r"(.*_)?(url|dsn)")
 _VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)\}")
-_NO_ATTRS_CLASS = "expected an attrs class; write @attrs.frozen above it"
+_NO_FIELDS = "expected an attrs class or a dataclass; write @attrs.frozen above it"
+_MIXED = "a dataclass cannot extend an attrs class; write @attrs.frozen in place of @dataclass"
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -61,12 +63,14 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
 
     if not isinstance(cls, type):
         _refuse(plug, f"options: expected a class, observed an object of {type(cls).__name__}")
-    if attrs.has(type(table)) and issubclass(cls, type(table)):
-        return cls(**attrs.asdict(table, recurse=False))
+    if not has_fields(cls):
+        _refuse(plug, f"{cls.__name__}: {_NO_FIELDS}")
+    if attrs.has(cls) and dataclasses.is_dataclass(cls) and "__attrs_attrs__" not in vars(cls):
+        _refuse(plug, f"{cls.__name__}: {_MIXED}")
 
-    # A dataclass works as long as nobody sets an option.
-    if not attrs.has(cls) and (table or not dataclasses.is_dataclass(cls)):
-        _refuse(plug, f"{cls.__name__}: {_NO_ATTRS_CLASS}")
+    if has_fields(type(table)) and issubclass(cls, type(table)):
+        names = [field.name for field in fields_of(type(table)) if field.init]
+        return cls(**{name: getattr(table, name) for name in names})
 
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
     if table and not field_names(cls):
@@ -80,6 +84,15 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
         _refuse(plug, f"{cls.__name__}: {exc}; import the types of options at run time")
     except Exception as exc:  # a wrong value gives a `ConfigError`, so the class is at fault
         _refuse(plug, f"{cls.__name__}: {type(exc).__name__}: {exc}; correct its annotations")
+
+
+def refuse_options(name: str, table: Mapping[str, Any]) -> None:
+    """Raise `ConfigError` if a table sets an option for a class that takes none."""
+    if table:
+        raise ConfigError(
+            f"state_machine.options: the class {name} takes no options, observed "
+            f"{', '.join(table)}; remove them, or give the name of the backend that takes them"
+        )
 
 
 def _refuse(plug: Backend | LogBackend, finding: str) -> NoReturn:
@@ -111,17 +124,12 @@ def _with_variables(table: Any) -> Any:
     return expanded
 
 
-def warn_of_unreadable(plug: Backend | LogBackend) -> None:
+def warn_of_unreadable(owner: str, options: type) -> None:
     """Tell a plugin's author of each option that no configuration can set."""
-    cls = plug.options
-    if not attrs.has(cls):
-        logger.warning("nobody can set the options of %r: %s", plug.name, _NO_ATTRS_CLASS)
-        return
-
-    for name, type_ in unreadable_fields(cls).items():
+    for name, type_ in unreadable_fields(options).items():
         logger.warning(
             "no configuration can set the option %s of %r, because of the type %s; %s",
-            *(name, plug.name, option_types.name_of(type_), option_types.REMEDY),
+            *(name, owner, option_types.name_of(type_), option_types.REMEDY),
         )
 
 
@@ -131,10 +139,10 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
     `options` is the object that was built from `table`. Options that are marked with `IS_LOGGED`
     are left out.
     """
-    if not attrs.has(backend.options):
+    if not has_fields(backend.options):
         return SetOptions(backend.name)
 
-    fields = attrs.fields(backend.options)
+    fields = fields_of(backend.options)
     noted_fields = [field for field in fields if field.init and not field.metadata.get(IS_LOGGED)]
     given_fields = [
         field for field in noted_fields if not isinstance(table, Mapping) or field.name in table

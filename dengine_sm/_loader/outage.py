@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeAlias
 
-import attrs
-
+from dengine_sm._base.option_types import has_fields
 from dengine_sm._base.password_masking import masked_urls, secrets_in, without_secrets
 from dengine_sm._base.structuring import field_names
 from dengine_sm.errors import CorruptionError, StorageError
@@ -41,12 +39,12 @@ def outage_error(name: str, problem: str) -> StorageError:
 def mask_of(options: object) -> Mask:
     """Return a function that hides all passwords, and the secrets among a plugin's options."""
     cls = type(options)
-    fields = attrs.fields(cls) if attrs.has(cls) else ()
+    names = field_names(cls) if has_fields(cls) else []
 
     def mask(text: str) -> str:
-        for field in fields:
+        for name in names:
             with suppress(Exception):  # a value may be unset, or may refer to itself
-                text = _without_option(text, options, field.name)
+                text = _without_option(text, options, name)
         return masked_urls(text)
 
     return mask
@@ -67,6 +65,6 @@ def _as_written(value: Any) -> Any:
         return [*map(_as_written, value)]
     if isinstance(value, Mapping):
         return {key: _as_written(item) for key, item in value.items()}
-    if attrs.has(type(value)) or dataclasses.is_dataclass(value):
+    if has_fields(type(value)):
         return {name: _as_written(getattr(value, name)) for name in field_names(type(value))}
     return value

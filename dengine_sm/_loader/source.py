@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import attrs
@@ -63,6 +63,10 @@ class MachineSource:
     """The plugins that provide the machine and its storage."""
     mask: Mask = attrs.field(default=str, kw_only=True)
     """Hides the secrets of the backend's options in the text of one of its errors."""
+    reset: Callable[[StateMachine], Awaitable[None]] = attrs.field(
+        default=lambda machine: machine.reset(), kw_only=True
+    )
+    """Empties the started machine if `is_one_instance`; the first call includes a trial run."""
 
     def sample(self) -> StateMachine:
         """Return a machine whose attributes may be inspected; it must not be started."""

@@ -60,6 +60,18 @@ def adapter_of(machine: Any) -> Any:
     return machine
 
 
+def whole_machine(instance: Any) -> StateMachine:
+    """Return an instance that a program has given to a node, if it has the whole contract.
+
+    Raises:
+        PluginError: it has only four methods. The node tests the snapshots of such a machine in a
+            second object, so it needs the class.
+    """
+    if isinstance(adapter_of(instance), Adapter):
+        raise _not_new(instance)
+    return cast("StateMachine", instance)
+
+
 def adapted(factory: Any) -> Callable[[Path], Any]:
     """Wrap a factory, so that it returns an adapter in place of an author's four-method object."""
     return partial(_create_adapted, factory)
@@ -110,6 +122,7 @@ def _not_new(machine: object) -> ContractViolationError:
     name = type(machine).__name__
     finding = (
         f"expected the class {name}, observed an object of it: a node creates the empty state at "
-        f"each start. To pass arguments, use functools.partial({name}, name=value)"
+        f"each start. Write {name} in place of {name}(...). To pass arguments, use "
+        f"functools.partial({name}, name=value)"
     )
     return ContractViolationError(finding, name=name, findings=[finding])

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dengine_sm.cli._app import command
-from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import json_fields, print_json
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.cli._terminal import terminal_of
@@ -33,11 +33,11 @@ def _utf8(word: str) -> str:
     "dengine-sm call",
     "dengine-sm call reserve order-1 chair 3 keep=10m",
     "dengine-sm call - < command.bin",
+    "dengine-sm call 5 --target data/ --machine bank:Wallet --option cache_bytes=1MB",
 )
 @click.argument("name", default="", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
-@node_options(Use.WRITE)
-@temporary_node_option(runs_code=True)
+@node_options(Use.WRITE, runs_code=True)
 def call(name: str, arguments: tuple[str, ...], ask: Ask) -> None:
     """Run a command or query of an application, or a command of a custom state machine.
 
@@ -103,12 +103,12 @@ def _print(answer: str | bytes) -> None:
     "dengine-sm query free chair",
     "dengine-sm query 'invoice AND paid' --json",
     "dengine-sm query - < query.bin",
+    "dengine-sm query total --target monday.tar --backend wallet --option cache_bytes=1MB",
 )
 @click.argument("name", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
-@node_options(Use.READ)
-@temporary_node_option(runs_code=True)
+@node_options(Use.READ, runs_code=True)
 @json_option
 def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
     """Run a query of an application, or of a custom state machine.

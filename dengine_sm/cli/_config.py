@@ -153,6 +153,8 @@ def _engine_of(log: dict[str, Any]) -> str:
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
     """Hide a plugin's secret options, and undeclared options, which may be misspelt secrets."""
+    from dengine_sm._base.option_types import has_fields
+    from dengine_sm._base.structuring import field_names
     from dengine_sm.plugins import NoOptions, find, installed_spelling
 
     if not options:
@@ -163,9 +165,9 @@ def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, A
         cls = (find(kind, "file") if getattr(plug, "on_engine", None) else plug).options
     except PluginError:
         cls = NoOptions
-    if not attrs.has(cls):
+    if not has_fields(cls):
         cls = NoOptions
-    declared = {*attrs.fields_dict(cls), *getattr(cls, "_retired", ())}
+    declared = {*field_names(cls), *getattr(cls, "_retired", ())}
     return {
         key: value if key in declared else HIDDEN for key, value in masked(options, cls).items()
     }

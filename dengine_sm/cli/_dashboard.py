@@ -26,7 +26,7 @@ from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._node_or_offline import node_for, running_node, without_temporary_node
 from dengine_sm.cli._output import print_result
-from dengine_sm.cli._target import Target, Use, json_option, machine_option, target_option
+from dengine_sm.cli._target import Target, Use, json_option, plugin_options, target_option
 from dengine_sm.config import is_loopback
 from dengine_sm.errors import ConfigError, DEngineError, ServerError
 from dengine_sm.rpc import Server, _unix
@@ -59,7 +59,7 @@ _PLAIN = {"content-type": "text/plain; charset=utf-8"}
     show_default=True,
     help="A loopback address; port 0 takes any free one.",
 )
-@machine_option("The class to run if --target is a URL that no process on this computer has open.")
+@plugin_options("The class or backend to run if --target is a URL that no local process has open.")
 @json_option
 def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -> None:
     """Serve the status page, until Ctrl-C.
@@ -89,9 +89,8 @@ def dashboard(target: Target, listen: str, machine: str | None, as_json: bool) -
         # but not a URL, which may contain a password.
         typed = click.get_current_context().params["target"]
         pages = _Pages("URL" if inputs.scheme(typed) else typed, None)
-    elif machine is not None:
-        raise click.UsageError("--machine: expected the URL of a log as --target")
     else:
+        target.plugin.refuse("expected the URL of a log as --target")
         if not data.path.is_dir():  # an empty directory may get its data later
             data.require_data()
         pages = _Pages(os.path.abspath(data.path), socket_of(data.path))
@@ -175,7 +174,7 @@ class _Pages:
         """
         for attempt in itertools.count():
             try:
-                async with node_for(log, Use.FOLLOW, machine, runs_code=False) as reached:
+                async with node_for(log, Use.FOLLOW, runs_code=False) as reached:
                     self.socket = Path(reached.address.removeprefix("unix:"))
                     self.about["visitor"] = reached.is_temporary
                     self.about["needs_code"] = self.about["visitor"] and machine is None

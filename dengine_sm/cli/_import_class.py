@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import attrs
 
@@ -10,13 +11,19 @@ from dengine_sm._base import inputs
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, as_declared, kind_of
 from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._loader.load import ON
+from dengine_sm._loader.load import DEFAULT_STORAGE, ON
+from dengine_sm._loader.named_class import names_a_class
+from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
 from dengine_sm.node._state.formats import stored_formats
-from dengine_sm.node._state.noted_options import noted_in
-from dengine_sm.plugins import GROUP
+from dengine_sm.plugins import GROUP, Backend, find, installed_spelling
+
+if TYPE_CHECKING:
+    from dengine_sm.cli._target import PluginFlags
+
+_EXPECTED = "expected MODULE:CLASS, or the name of an installed backend"
 
 
 class MissingCodeError(ConfigError):
@@ -27,40 +34,88 @@ class MissingCodeError(ConfigError):
         what = f"has the format {format!r}" if format else "does not name its state machine"
         super().__init__(
             f"{place} {what}, and no process on this computer has it open with `connect`; give as "
-            "--target a .toml file that names its backend or, if this command has the option, "
-            "add --machine MODULE:CLASS"
+            "--target a .toml file that names its backend, or "
+            "add --machine MODULE:CLASS or --backend NAME"
         )
         self.format = format
 
 
+def installed_backend_named(machine: str | None) -> Backend | None:
+    """Return the installed backend that the value of `--machine` names; None for a class."""
+    if machine is None:
+        return None
+
+    name = installed_spelling(Backend, machine)
+    if name not in installed_entry_points(GROUP).names or names_a_class(name):
+        return None
+    return find(Backend, name)
+
+
 def import_machine(place: str) -> Any:
-    """Import the class that `--machine MODULE:CLASS` names."""
+    """Return what `--machine` names, as `NodeBuilder.state_machine` takes it.
+
+    That is an imported class, or the name of an installed backend.
+    """
+    if backend := installed_backend_named(place):
+        return backend.name
     if inputs.scheme(place):
         raise ConfigError("--machine: expected MODULE:CLASS, observed a URL")
     try:
         imported = inputs.import_object(place)
     except ValueError as exc:
-        raise ConfigError(f"--machine {place}: {exc}; expected MODULE:CLASS") from exc
+        raise ConfigError(f"--machine {place}: {exc}; {_EXPECTED}") from exc
     if not callable(imported) and ":" not in place:
-        raise ConfigError(f"--machine {place}: names no class; expected MODULE:CLASS")
+        raise ConfigError(f"--machine {place}: names no class; {_EXPECTED}")
     return imported
+
+
+def import_machine_class(place: str) -> Any:
+    """Return the class that `--machine` names, for a command that takes only a `Machine`."""
+    backend = installed_backend_named(place)
+    if backend is None:
+        return import_machine(place)
+
+    state = getattr(backend.factory(Path()), "state", None) if backend.on_engine else None
+    if (cls := getattr(state, "newest", None)) is None:
+        raise ConfigError(f"--machine: expected a Machine, observed the backend {backend.name!r}")
+    return cls
+
+
+def require_backend(plugin: PluginFlags, data: Location) -> None:
+    """Refuse a `--backend` that is not installed, or that has not stored a directory's state.
+
+    A tool keeps the stored backend, so the flag would have no effect.
+    """
+    if plugin.backend is None:
+        return
+
+    name = find(Backend, installed_spelling(Backend, plugin.backend)).name
+    stored = stored_by(data.path) if data.kind is Kind.DIRECTORY else ""
+    backend, _, storage = stored.partition(ON)
+
+    others = {backend, storage} & (installed_entry_points(GROUP).names - {*DEFAULT_STORAGE})
+    is_default = backend in DEFAULT_STORAGE
+    if name not in (backend, storage) and (others or (is_default and name not in DEFAULT_STORAGE)):
+        raise ConfigError(
+            f"--backend {name}: {data} was stored by {stored!r}, and only 'dengine-sm run' "
+            "switches backends; to run other code on the data, give that as --machine"
+        )
 
 
 def with_noted_backend(config: NodeConfig) -> NodeConfig:
     """Return the configuration with the backend that its data directory has recorded, if needed.
 
-    It is needed if the configuration sets options that the directory has recorded for its backend,
-    but names no backend. That happens if environment variables set the options, and the node was
-    started with `--backend`.
+    It is needed if the configuration sets options, but names no backend. That happens with
+    `--option` or environment variables, if the node was started with `--backend`.
     """
     section = config.state_machine
-    if is_given(section.backend) or section.storage:
+    if is_given(section.backend) or section.storage or not section.options:
         return config
 
-    noted = noted_in(config.node.data_dir)
-    if noted is None or noted.names.isdisjoint(section.options):
+    backend, _, storage = stored_by(config.node.data_dir).partition(ON)
+    if (name := storage or backend) not in installed_entry_points(GROUP).names:
         return config
-    return attrs.evolve(config, state_machine=attrs.evolve(section, backend=noted.backend))
+    return attrs.evolve(config, state_machine=attrs.evolve(section, backend=name))
 
 
 def machine_of_stopped(config: NodeConfig, machine: str | None) -> tuple[NodeConfig, Any]:

@@ -41,17 +41,18 @@ from dengine_sm._connect.primary.node_runner import private_server, require_depl
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
-from dengine_sm._loader.load import ON
+from dengine_sm._loader.load import ON, options_set_by
 from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.cli._import_class import (
     MissingCodeError,
     import_machine,
     machine_of_stopped,
+    require_backend,
     with_noted_backend,
 )
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.cli._running import address_in, is_in_use, primary_address
-from dengine_sm.cli._target import Target, Use
+from dengine_sm.cli._target import PluginFlags, Target, Use
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
 from dengine_sm.errors import (
     ClientError,
@@ -89,12 +90,12 @@ class Reached:
 class _Request:
     """What a CLI command asks of data that no node on this computer has open.
 
-    `scratch` is a temporary directory. `machine` and `runs_code` are as in `Ask`.
+    `scratch` is a temporary directory. `runs_code` is as in `Ask`.
     """
 
     data: Location
     scratch: Path
-    machine: str | None
+    plugin: PluginFlags
     runs_code: bool
     question: Question | None
 
@@ -106,7 +107,6 @@ _NodeOrAnswer = AbstractAsyncContextManager[Node] | Reached
 async def node_for(
     target: Target,
     use: Use,
-    machine: str | None,
     runs_code: bool,
     timeout_s: float = 0.0,
     question: Question | None = None,
@@ -129,9 +129,10 @@ async def node_for(
     data = target.data()
     config = target.config_of_data()
     data.require_data()
+    require_backend(target.plugin, data)
     async with AsyncExitStack() as stack:
         scratch = stack.enter_context(temporary_directory())
-        request = _Request(data, scratch, machine, runs_code, question)
+        request = _Request(data, scratch, target.plugin, runs_code, question)
         # Ctrl-C may abandon this daemon thread, which is safe because it only reads from servers.
         if data.kind is Kind.LOG:
             node_or_answer = await in_daemon(partial(_on_log, request, config), "dengine-sm-read")
@@ -239,7 +240,7 @@ def _machine_of(
     def formats_of(chosen: Any) -> list[str]:
         return source_for_tool(config, chosen).formats()
 
-    if (machine := request.machine) is not None:
+    if (machine := request.plugin.machine) is not None:
         chosen = import_machine(machine)
         if format and format not in (readable := formats_of(chosen)):
             text = f"--machine {machine}: {place} has the format {format!r}"
@@ -248,9 +249,16 @@ def _machine_of(
 
     chosen = machine_for(format)
     if chosen is not None and not (request.runs_code and data_name_in(format)):
+        if request.plugin.options and isinstance(chosen, str):
+            # The built-in store runs without the engine's options, but a wrong one is an error.
+            section = config.state_machine
+            options_set_by(section.storage or section.backend, section.options)
         return chosen
 
     configured = config.state_machine.backend
+    if request.plugin.backend is not None and not format:
+        return configured
+
     for name in (configured if is_given(configured) else "", stored.partition(ON)[0]):
         if name in installed_entry_points(GROUP).names and format in formats_of(name):
             return name
@@ -294,7 +302,7 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
     given.
     """
     data = request.data
-    machine = request.machine
+    machine = request.plugin.machine
     path = data.path
     command = click.get_current_context().command_path
     if use is Use.FOLLOW:
@@ -321,7 +329,7 @@ def _in_place(request: _Request, config: NodeConfig, use: Use, has_settings: boo
 
     format = next(iter(stored_formats(path).values()), "")
     stored = stored_by(path)
-    if machine_for(format) is None and not (has_settings or machine):
+    if machine_for(format) is None and not (has_settings or request.plugin.given()):
         raise MissingCodeError(data, format)  # the options of a custom machine are not stored
 
     config, chosen = machine_of_stopped(config, None)

@@ -9,7 +9,7 @@ from click.core import ParameterSource
 
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
-from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.errors import PluginError
@@ -43,7 +43,6 @@ _NO_LIMIT_S = 10**8
 @node_options(
     Use.WRITE, timeout_help="How long to wait, such as 10m. By default, a purge has no limit."
 )
-@temporary_node_option()
 @json_option
 def purge(ask: Ask, as_json: bool) -> None:
     """Erase a node's history, and the deleted values in its data directory.

@@ -6,14 +6,13 @@ import attrs
 
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
-from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
 
 
 @command("dengine-sm snapshot --timeout 60")
 @node_options(Use.WRITE)
-@temporary_node_option()
 @json_option
 def snapshot(ask: Ask, as_json: bool) -> None:
     """Take a snapshot now."""

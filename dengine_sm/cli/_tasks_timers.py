@@ -12,7 +12,7 @@ import click
 from dengine_sm._base import inputs
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, example, main
-from dengine_sm.cli._node_client import Ask, node_options, temporary_node_option
+from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Use, json_option
 
@@ -49,8 +49,7 @@ def timers() -> None:
 
 def _add_list(group: click.Group, summary: str, *columns: str) -> None:
     @command(f"dengine-sm {group.name} list --json", group=group, name="list", help=summary)
-    @node_options(Use.READ)
-    @temporary_node_option(needed_by="A Machine needs it only to show arguments.")
+    @node_options(Use.READ, needs_machine="A Machine needs it only to show arguments.")
     @json_option
     def list_jobs(as_json: bool, ask: Ask) -> None:
         kind = str(group.name)

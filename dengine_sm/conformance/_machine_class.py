@@ -16,15 +16,23 @@ import attrs
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
 from dengine_sm._evaluation import SupportsOperations
-from dengine_sm._loader.load import backend_source, declared_survives
+from dengine_sm._loader.load import (
+    UncheckedSource,
+    backend_of_class,
+    backend_source,
+    class_source,
+    declared_survives,
+)
 from dengine_sm._loader.named_class import import_class, names_a_class
+from dengine_sm._loader.options import refuse_options, structure_options
+from dengine_sm._loader.outage import mask_of
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._loader.trial_run import check_machine
 from dengine_sm._simple.plain import is_plain
 from dengine_sm._traits import traits_of
+from dengine_sm.config import StateMachineSection
 from dengine_sm.conformance._subject.subject import (
     HOW_TO_GIVE_EXAMPLES,
-    Factory,
     Subject,
     given_examples,
     installed_subject,
@@ -33,7 +41,7 @@ from dengine_sm.conformance._subject.subject import (
 )
 from dengine_sm.contract import Survives
 from dengine_sm.errors import ConfigError, ContractViolationError
-from dengine_sm.kv import KeyValueStateMachine
+from dengine_sm.kv import KeyValueOptions, KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
 
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
@@ -67,37 +75,62 @@ def machine_tests_of(name: str) -> type[Any] | None:
     return tests_of(machine.state.newest) if isinstance(machine, Application) else None
 
 
-def class_subject(place: str) -> Subject:
+def class_subject(place: str, options: Mapping[str, Any]) -> Subject:
     """Return the `Subject` with which the kit tests the class at `place`, a MODULE:CLASS.
 
     The class may be a state machine of any kind, or a storage engine.
     """
-    load = functools.partial(class_subject, place)
+    load = functools.partial(class_subject, place, options)
     if tests := machine_tests_of(place):
         from dengine_sm.application import Application
 
+        refuse_options(place, options)
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
 
+    source = configured_class(place, options).source
     named_class = import_class(place)
-    factory: Factory
+
+    workload = with_given_examples(place, None)
+    takes_queries = is_plain(named_class) or hasattr(named_class, "handle_query")
+    if workload and hasattr(named_class, "apply_chunk") and not takes_queries:
+        workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
+    return Subject(source.create, source.survives, workload, load)
+
+
+def configured_class(place: str, options: Mapping[str, Any]) -> UncheckedSource:
+    """Import a custom state machine or an engine, and give it its options.
+
+    Raises:
+        ConfigError: `place` names something else, or the options do not fit.
+    """
+    named_class: Any = import_class(place)
+    section = StateMachineSection(options=dict(options))
+
     if is_engine(named_class):
-        factory = functools.partial(_on_engine, named_class)
-    elif not callable(named_class) or (
+        return _configured_engine(named_class, section)
+    if not callable(named_class) or (
         isinstance(named_class, type) and _SIGNS.isdisjoint(dir(named_class))
     ):
         raise ConfigError(
             f"{place}: expected a subclass of Machine or MachineTests, a custom state machine or "
             f"an engine, observed {named_class!r:.80}; pytest runs a StateMachineTests class"
         )
-    else:
-        factory = named_class
+    return class_source(named_class, section)
 
-    workload = with_given_examples(place, None)
-    takes_queries = is_plain(named_class) or hasattr(named_class, "handle_query")
-    if workload and hasattr(named_class, "apply_chunk") and not takes_queries:
-        workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
-    return Subject(factory, declared_survives(named_class), workload, load)
+
+def _configured_engine(engine: Any, section: StateMachineSection) -> UncheckedSource:
+    """Return a key-value store on an engine's class."""
+    name = getattr(engine, "__qualname__", repr(engine))
+    backend = backend_of_class(engine, section)
+    if backend is None:
+        refuse_options(name, section.options)
+        create = functools.partial(_on_engine, engine, ())
+        return UncheckedSource(MachineSource(name, create, declared_survives(engine)), None)
+
+    options = structure_options(backend, section.options)
+    create = functools.partial(_on_engine, backend.factory, (options,))
+    return UncheckedSource(MachineSource(name, create, backend.survives), options)
 
 
 def is_engine(found: object) -> bool:
@@ -105,8 +138,13 @@ def is_engine(found: object) -> bool:
     return all(hasattr(found, method) for method in ("open", "write", "view"))
 
 
-def _on_engine(engine: Any, directory: Path) -> KeyValueStateMachine:
-    return KeyValueStateMachine(directory, engine(directory))
+def _on_engine(factory: Any, options: tuple[object, ...], directory: Path) -> KeyValueStateMachine:
+    product = factory(directory, *options)
+    if isinstance(product, KeyValueStateMachine):  # the factory is that of the installed backend
+        return product
+
+    limits = [given for given in options if isinstance(given, KeyValueOptions)]
+    return KeyValueStateMachine(directory, product, *limits)
 
 
 def check_subject(name: str, options: Mapping[str, Any]) -> None:
@@ -121,15 +159,18 @@ def check_subject(name: str, options: Mapping[str, Any]) -> None:
         _check_as_a_node(functools.partial(backend_source, name, options))
 
     if machine_tests_of(name):
+        refuse_options(name, options)
         if any(given_examples()):
             raise ConfigError(
                 f"{name} is a Machine, whose calls the kit draws; expected no --command or --query"
             )
     elif names_a_class(name):
-        subject = class_subject(name)
-        _check_as_a_node(functools.partial(check_machine, name, subject.create, subject.survives))
-        sample = MachineSource(name, subject.create, subject.survives).sample()
-        if subject.workload is None and traits_of(sample).kind is MachineKind.CUSTOM:
+        source, structured = configured_class(name, options)
+        check = functools.partial(check_machine, name, source.create, source.survives)
+        _check_as_a_node(functools.partial(check, mask=mask_of(structured)))
+
+        is_custom = traits_of(source.sample()).kind is MachineKind.CUSTOM
+        if is_custom and class_subject(name, options).workload is None:
             raise ConfigError(f"{name} is a custom state machine: {HOW_TO_GIVE_EXAMPLES}")
     elif any(given_examples()):
         installed_subject(name, options)

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 import attrs
 
+from dengine_sm._base.option_types import fields_of
 from dengine_sm._loader.load import checked_log
 from dengine_sm.config import LogSection, NodeConfig, parse_options
 from dengine_sm.errors import ConfigError, ContractViolationError
@@ -129,7 +130,7 @@ def installed_store(name: str, options: Sequence[str]) -> StoreSubject:
 
     create("scratch")
     if not any(PLACEHOLDER in value for value in options):
-        fields = attrs.fields(find(LogBackend, name).options)
+        fields = fields_of(find(LogBackend, name).options)
         raise ConfigError(
             f"the kit writes to the logs that it tests: expected {PLACEHOLDER} in the option that "
             f"names the log, as in --option 'KEY={PLACEHOLDER}'. It stands for a new name. "
@@ -164,7 +165,7 @@ def _redacted(text: str, secrets: Iterable[str]) -> str:
 
 
 def _secrets(name: str, options: Iterable[str]) -> tuple[str, ...]:
-    fields = attrs.fields(find(LogBackend, name).options)
+    fields = fields_of(find(LogBackend, name).options)
     declared = {field.name for field in fields if field.repr is False}
     secrets = set()
     for key, value in _split(options).items():

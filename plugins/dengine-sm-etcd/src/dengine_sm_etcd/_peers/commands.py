@@ -18,7 +18,12 @@ from typing import TYPE_CHECKING
 import attrs
 import click
 
-from dengine_sm.plugin_support import answering_probes, log_options
+from dengine_sm.plugin_support import (
+    answering_probes,
+    log_options,
+    plugin_options,
+    state_machine_section,
+)
 from dengine_sm_etcd._peers.addresses import name_of, normalized
 from dengine_sm_etcd._peers.options import PeersLogOptions
 
@@ -307,12 +312,25 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
     _print(as_json, {"removed": host, "warning": warning}, f"{text}\nwarning: {warning}")
 
 
-@peers.command(epilog=_example('dengine-sm peers salvage "$LOG" shop.tar'))
-@_url_argument
+@peers.command(
+    epilog=_example(
+        'dengine-sm peers salvage "$LOG" shop.tar',
+        "dengine-sm peers salvage node.toml wallet.tar",
+        'dengine-sm peers salvage "$LOG" wallet.tar --backend wallet --option cache_bytes=1MB',
+    )
+)
+@click.argument("location", metavar="URL")
 @click.argument("file", type=click.Path(dir_okay=False))
-@click.option("--machine", metavar="MODULE:CLASS", help="The class of a custom state machine.")
+@plugin_options("The class or backend of a custom state machine, unless a .toml file names it.")
 @_json_option
-def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: bool) -> None:
+def salvage(
+    location: str,
+    file: str,
+    machine: str | None,
+    backend: str | None,
+    options: tuple[str, ...],
+    as_json: bool,
+) -> None:
     """Write a backup FILE from this host alone, if the majority is lost.
 
     Stop the applications and the keeper first. The command only reads the directory, and needs room
@@ -322,16 +340,18 @@ def salvage(options: PeersLogOptions, file: str, machine: str | None, as_json: b
     """
     from dengine_sm_etcd._peers import salvage as work
 
+    peers_options = log_options("peers", location)
+    section = state_machine_section(location, machine, backend, options)
     if file == "-":
         raise click.UsageError("expected a file, because the position goes to standard output")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
     try:
-        position = work.salvage(options, file, machine, _tell)
+        position = work.salvage(peers_options, file, work.Code(machine, section), _tell)
     except CalledProcessError as exc:
         advice = (
             "check that FILE can be written and that the URL has the log's name, and add --machine "
-            "for a custom state machine"
+            "for a custom state machine, with its options"
         )
         click.echo(f"error: the backup of the copy has failed; {advice}", err=True)
         sys.exit(exc.returncode)

@@ -14,8 +14,12 @@ import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import quote
 
+import attrs
+
+from dengine_sm.config import StateMachineSection, sections_to_toml
 from dengine_sm.errors import ConfigError, CorruptionError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.plugin_support import signal_at_parent_death
@@ -36,15 +40,21 @@ _START_S = 120.0
 _POLL_S = 0.1
 
 
-def salvage(
-    options: PeersLogOptions, file: str, machine: str | None, tell: Callable[[str], None]
-) -> int:
+class Code(NamedTuple):
+    """The state machine that reads the log."""
+
+    machine: str | None
+    """The value of `--machine`."""
+    section: StateMachineSection
+
+
+def salvage(options: PeersLogOptions, file: str, code: Code, tell: Callable[[str], None]) -> int:
     """Run `dengine-sm backup` on a copy of this host's member, and return the backup's log index.
 
     Args:
         options: name the log, and the member's directory; that directory is only read.
         file: the path of the backup.
-        machine: the class of a custom state machine, as MODULE:CLASS.
+        code: needed only for a custom state machine.
         tell: shows the progress.
 
     Raises:
@@ -59,7 +69,7 @@ def salvage(
         if record := directory.read(options.me):
             installed.require_for(directory.path, record.etcd_minor)
 
-    arguments = ["--machine", machine, "--", file] if machine else ["--", file]
+    arguments = ["--machine", code.machine, "--", file] if code.machine else ["--", file]
     with _scratch_directory(Path(file)) as scratch:
         copy = Path(scratch, "etcd")
         _copy(directory, copy, tell)
@@ -76,7 +86,7 @@ def salvage(
             quota_bytes=options.quota_bytes + 2 * size_bytes,  # the member may be full
             origin=program.alone(host),
         )
-        return asyncio.run(_back_up(options, launch, arguments))
+        return asyncio.run(_back_up(options, launch, code.section, arguments))
 
 
 def _scratch_directory(file: Path) -> tempfile.TemporaryDirectory[str]:
@@ -110,12 +120,15 @@ def _free_address() -> str:
         return joined(_LOOPBACK, probe.getsockname()[1])
 
 
-async def _back_up(options: PeersLogOptions, launch: Launch, arguments: Sequence[str]) -> int:
+async def _back_up(
+    options: PeersLogOptions, launch: Launch, section: StateMachineSection, arguments: Sequence[str]
+) -> int:
     secret = Secret([new_line()])  # the copy must never talk to the old members
     with secret.pem_files([_LOOPBACK]) as files:
         async with program.running(launch, files) as etcd, Cluster(options, secret) as cluster:
             await _until_writable(cluster, launch, etcd)
-            return await _run_backup(options.name, launch, files, arguments)
+            config_file = _write_config(options.name, launch, files, section)
+            return await _run_backup(config_file, files, arguments)
 
 
 async def _until_writable(cluster: Cluster, launch: Launch, etcd: Etcd) -> None:
@@ -134,16 +147,29 @@ async def _until_writable(cluster: Cluster, launch: Launch, etcd: Etcd) -> None:
     )
 
 
-async def _run_backup(name: str, launch: Launch, files: PemFiles, arguments: Sequence[str]) -> int:
+def _write_config(name: str, launch: Launch, files: PemFiles, section: StateMachineSection) -> Path:
+    """Write the configuration of a node on the copy into the copy's private directory.
+
+    The state machine's options may be secrets, which every user could read in a command line.
+    """
     prefix = quote(f"/{name}/")
     url = f"etcds://{launch.host}?prefix={prefix}&tls_ca={files.authorities}&tls_cert={files.own}"
-    # The variables that configure the lost log would contradict this URL.
-    environment = {
-        key: value for key, value in os.environ.items() if not key.startswith("DENGINE_SM__LOG__")
-    }
-    environment["TMPDIR"] = str(launch.data.parent)
+    text = sections_to_toml({"state_machine": attrs.asdict(section), "log": {"url": url}})
 
-    command = [sys.executable, "-Pm", "dengine_sm.cli", "backup", "--json", "--target", url]
+    file = launch.data.parent / "node.toml"
+    with storage_errors(file, "write"):
+        file.write_text(text, encoding="utf-8")
+    return file
+
+
+async def _run_backup(config_file: Path, files: PemFiles, arguments: Sequence[str]) -> int:
+    # The variables of the lost log would contradict the file, which has those of the state machine.
+    replaced = ("DENGINE_SM__LOG__", "DENGINE_SM__STATE_MACHINE__")
+    environment = {key: value for key, value in os.environ.items() if not key.startswith(replaced)}
+    environment["TMPDIR"] = str(config_file.parent)
+
+    target = str(config_file)
+    command = [sys.executable, "-Pm", "dengine_sm.cli", "backup", "--json", "--target", target]
     process = await asyncio.create_subprocess_exec(
         *command,
         *arguments,
