@@ -127,10 +127,10 @@ def annotated_options(factory: Factory) -> type | None:
     return next(filter(has_fields, candidates), None)
 
 
-def unknown_options(name: str, parameter: Parameter) -> ConfigError:
+def unknown_options(name: str) -> ConfigError:
     """Return the error for a class that takes options of a type that nothing declares."""
     return ConfigError(
-        f"{name} takes the parameter {parameter.name!r}, but the type of its options is unknown; "
+        f"{name} has the parameter 'options', but nothing declares their type; "
         "give the name of its installed backend, or annotate that parameter with an attrs class or "
         "a dataclass that is imported at run time"
     )

@@ -186,8 +186,12 @@ def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     else:
         source = _checked(*class_source(machine, section))
 
-    names_another = section.backend not in (_UNSET.backend, source.options.backend)
-    if names_another or section.storage or (section.options and not source.options.backend):
+    if section.options:
+        is_ignored = not source.options.backend
+    else:
+        is_ignored = section.backend not in (_UNSET.backend, source.options.backend)
+
+    if is_ignored or section.storage:
         logger.warning("[state_machine] has no effect: the program has chosen %s", source.name)
     return source
 
@@ -236,9 +240,9 @@ def class_source(factory: Factory, section: StateMachineSection) -> UncheckedSou
 def backend_of_class(factory: Factory, section: StateMachineSection) -> Backend | None:
     """Return the backend as which a class runs with options; None if the class takes none.
 
-    That is the installed backend that registers the class, or else a new one. The new one has the
-    name of the configured backend, if there is one, because the class then stands in for that
-    backend's own, as an edited copy does.
+    That is the installed backend that registers the class, or else a new one with the name of the
+    class. Without an annotation, the class gets the options of the configured backend, as an edited
+    copy of that backend's class needs them.
 
     Raises:
         ConfigError: the class needs options, but nothing declares their type.
@@ -247,7 +251,7 @@ def backend_of_class(factory: Factory, section: StateMachineSection) -> Backend 
     is_required = parameter is not None and parameter.default is parameter.empty
     needs_options = is_required or bool(section.options)
 
-    configured = _backend_with_options(section.backend)
+    configured = _backend_with_options(section.backend) if needs_options else None
     if configured and registers(factory, configured):
         return configured
     if installed := installed_backend(factory, searches_all=needs_options):
@@ -256,18 +260,19 @@ def backend_of_class(factory: Factory, section: StateMachineSection) -> Backend 
         return None
 
     name = _name_of_factory(factory)
-    options = annotated_options(factory) or (configured.options if configured else None)
-    if options is not None:
-        name = configured.name if configured else name
-        return Backend(name, with_options(factory), declared_survives(factory), options)
+    options = annotated_options(factory)
+    if options is None:
+        if not (needs_options and parameter.name == "options"):
+            return None
+        if configured is None:
+            raise unknown_options(name)
+        options = configured.options
 
-    if needs_options and parameter.name == "options":
-        raise unknown_options(name, parameter)
-    return None
+    return Backend(name, with_options(factory), declared_survives(factory), options)
 
 
 def _backend_with_options(name: str) -> Backend | None:
-    """Return the backend of a name if it is a custom state machine with options, or may be one."""
+    """Return the backend of a name if it has options, and is neither a default nor a `Machine`."""
     if name in DEFAULT_STORAGE:
         return None
 

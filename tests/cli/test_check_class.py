@@ -12,6 +12,8 @@ from support.cli import cli, cli_json
 from dengine_sm.cli import _exit_codes
 
 MACHINES = """
+from dataclasses import dataclass
+
 from dengine_sm import Machine, Part, SimpleStateMachine
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
@@ -59,6 +61,22 @@ class NoSubclass:
     max_key_bytes = None
 
     def __init__(self, directory): ...
+
+class DestroysATable(Rows):
+    def destroy_state(self, table): ...
+
+class QueriesNothing(Whole):
+    def handle_query(self): ...
+
+@dataclass
+class KeyOptions:
+    key: bytes = b""
+
+class TakesAKey(Plain):
+    def __init__(self, options: KeyOptions): ...
+
+class WrongTwice(TakesAKey, NeverSaves):
+    pass
 
 LIMIT = 5
 """
@@ -109,10 +127,35 @@ def test_a_refusal_has_its_findings(place: str, finding: str) -> None:
     assert "max_key_bytes" not in result["findings"][0]
 
 
-def test_an_option_for_a_class_is_refused() -> None:
-    result = cli("check", "to_check:Plain", "--option", "size=4", code=_exit_codes.USAGE)
+@pytest.mark.parametrize(
+    ("name", "finding"),
+    [
+        ("DestroysATable", "destroy_state: expected (), observed (table)"),
+        ("QueriesNothing", "the node ignores a method"),
+        ("TakesAKey", "no configuration can set the option key"),
+    ],
+)
+def test_a_warning_is_a_finding(name: str, finding: str) -> None:
+    shown = cli("check", f"to_check:{name}", code=_exit_codes.CONFIG)
+    [result] = cli_json("check", f"to_check:{name}", code=_exit_codes.CONFIG)
 
-    assert "only an installed backend or log has options" in result.stderr
+    assert finding in shown.stderr
+    assert "no problems" not in shown.output
+    assert [finding in text for text in result["findings"]] == [True]
+
+
+def test_a_refusal_also_has_the_warnings() -> None:
+    [result] = cli_json("check", "to_check:WrongTwice", code=_exit_codes.CONFIG)
+
+    [refused, warned] = result["findings"]
+    assert "no paper" in refused
+    assert "no configuration can set" in warned
+
+
+def test_an_option_for_a_class_without_options_is_refused() -> None:
+    result = cli("check", "to_check:Plain", "--option", "size=4", code=_exit_codes.CONFIG)
+
+    assert "the class Plain takes no options, observed size" in result.stderr
 
 
 def install(site, entry_point):

@@ -4,7 +4,7 @@ import pytest
 from support.cli import cli
 
 REMOVED = {
-    "backup out.tar": "--data-dir --config --backend",
+    "backup out.tar": "--data-dir --config",
     "check file": "--certificate",
     "cluster seed in.tar --target node.toml": "--from --archive --to --config",
     "conformance file": "--clause --certificate --diff --seed",

@@ -128,7 +128,7 @@ def test_a_finding_keeps_the_values_that_pytest_adds_to_an_assertion(run) -> Non
     [
         ("", "expected either NAME or --machine"),
         ("file --machine a:B", "expected either NAME or --machine"),
-        ("--machine file", "expected MODULE:CLASS"),
+        ("--backend file --machine a:B", "expected either NAME or --machine"),
         ("--machine no_such_module:B", "No module named 'no_such_module'"),
         ("--machine pathlib:Path", "expected a subclass of Machine or MachineTests"),
     ],

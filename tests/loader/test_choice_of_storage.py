@@ -6,6 +6,7 @@ import attrs
 import pytest
 from loader.toy_plugins import install
 from support.sums import Sum
+from support.twenty_methods import Plain
 from support.urls import Counter
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig, PluginError, Survives
@@ -113,7 +114,7 @@ def test_the_options_are_only_for_the_configured_backend():
 
 
 def test_an_instance_is_used_for_each_state_and_is_refilled(tmp_path):
-    source = source_of(Sum(tmp_path))
+    source = source_of(Plain(tmp_path))
 
     assert source.is_one_instance
     assert source.survives is Survives.NOTHING

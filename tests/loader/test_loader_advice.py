@@ -161,12 +161,13 @@ def test_only_a_finding_about_an_entry_says_that_it_had_no_data(builder):
     assert "no data" not in refusal(builder, ReturnsNoChecksum)
 
 
-async def test_an_instance_without_results_is_told_at_its_first_command(builder, tmp_path):
-    async with builder.state_machine(ReturnsNothing(tmp_path / "own")).build() as node:
-        with pytest.raises(DEngineError, match="APPLY-1: expected apply_chunk to return a list"):
-            await node.propose(b"a")
+async def test_an_instance_without_results_is_told_at_its_start(builder, tmp_path):
+    node = builder.state_machine(ReturnsNothing(tmp_path / "own")).build()
 
-    assert place(ReturnsNothing.apply_chunk) in node.status().failure
+    with pytest.raises(DEngineError, match="expected a list with an ApplyResult") as raised:
+        await node.start()
+
+    assert place(ReturnsNothing.apply_chunk) in str(raised.value)
 
 
 def test_a_backup_target_is_refused_only_for_the_stubs_that_matter():

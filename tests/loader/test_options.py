@@ -5,6 +5,7 @@ import enum
 import os
 import ssl
 from collections.abc import Collection, Sequence
+from dataclasses import make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
 from pathlib import Path
@@ -149,7 +150,8 @@ def test_a_converter_gets_the_written_value_if_no_file_can_give_the_type(type_):
         (backend_with(list[ssl.SSLContext] | None), "option x of 'mine', because of the type SSL"),
         (backend_with(Retry | attrs.make_class("Other", []), repr=False), "option x of 'mine'"),
         (backend_with(bytes), "because of the type bytes; declare it as str"),
-        (Backend("mine", print, options=Pool), "write @attrs.frozen above it"),
+        (Backend("mine", print, options=Pool), ""),
+        (Backend("mine", print, options=make_dataclass("Keys", [("x", bytes)])), "the type bytes"),
         (backend_with(ssl.SSLContext, converter=ssl.create_default_context), ""),
         (backend_with(dict[str, timedelta | None]), ""),
         (backend_with(str | bytes), ""),
@@ -157,7 +159,7 @@ def test_a_converter_gets_the_written_value_if_no_file_can_give_the_type(type_):
     ],
 )
 def test_check_names_an_option_that_nobody_can_set(backend, expected, caplog):
-    warn_of_unreadable(backend)
+    warn_of_unreadable(backend.name, backend.options)
 
     assert expected in caplog.text
     assert bool(expected) == bool(caplog.text)
@@ -166,7 +168,10 @@ def test_check_names_an_option_that_nobody_can_set(backend, expected, caplog):
 @pytest.mark.parametrize(
     ("backend", "expected"),
     [
-        (Backend("mine", print, options=Pool), "Pool: expected an attrs class"),
+        (
+            Backend("mine", print, options=make_dataclass("Mixed", [], bases=(KeyValueOptions,))),
+            "Mixed: a dataclass cannot extend an attrs class",
+        ),
         (Backend("mine", print, options=range), "range: expected an attrs class"),
         (Backend("mine", print, options=Pool()), "expected a class, observed an object of Pool"),
         (backend_with("1 +"), "SyntaxError"),

@@ -109,7 +109,10 @@ async def test_an_instance_is_told_what_a_class_is_told_until_a_checksum_is_righ
 
     with pytest.raises(PluginError) as refused:
         node_of(Own, tmp_path / "data")
-    async with node_of(machine := Own(tmp_path / "own"), tmp_path / "data") as node:
+    machine = Own(tmp_path / "own")
+    machine.mistake = lambda _, checksum: checksum
+    async with node_of(machine, tmp_path / "data") as node:
+        machine.mistake = has_wrong_checksum
         await node.propose(b"1")
         with pytest.raises(SnapshotError, match=re.escape(refused.value.findings[0])):
             await node.take_snapshot()
