@@ -10,13 +10,14 @@ from dengine_sm import NodeBuilder, connect
 from dengine_sm.cli import _exit_codes, main
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.errors import ConfigError
+from dengine_sm.plugins import CliCommand, installed
 
 FLAGS = {"--machine", "--backend", "--option"}
 
 RUNS_NO_PLUGIN = {
-    *("backends", "new", "restore", "history", "export", "sql", "mirror"),
+    *("backends", "new", "restore", "history", "export", "mirror", "keep-backup"),
     *("config show", "config check"),
-    *("peers init", "peers found", "peers member", "peers status", "peers remove", "peers verify"),
+    *("peers init", "peers found", "peers member", "peers status", "peers remove"),
 }
 TAKES_ONLY_A_MACHINE = {"dump", "plan", "record"}
 """These commands run the class of a `Machine`, which has no options, without a backend."""
@@ -119,10 +120,12 @@ def commands_in(group, prefix=""):
             yield prefix + name, command
 
 
+@pytest.mark.slow
 def test_every_command_takes_the_flags_unless_it_runs_no_plugin():
+    added = click.Group(commands={one.name: one.plug.factory() for one in installed(CliCommand)})
     observed = {
         name: FLAGS & {flag for parameter in command.params for flag in parameter.opts}
-        for name, command in commands_in(main)
+        for name, command in (*commands_in(main), *commands_in(added))
     }
 
     exceptions = dict.fromkeys(RUNS_NO_PLUGIN, frozenset())
@@ -153,7 +156,10 @@ def test_an_option_overrides_the_file_and_goes_to_the_stored_backend(data, tmp_p
     (tmp_path / "node.toml").write_text(settings)
 
     for target in ("node.toml", "data"):
-        assert cli("query", "total", "--target", target, "--option", "rate=3").stdout.strip() == "15 at 3"
+        assert (
+            cli("query", "total", "--target", target, "--option", "rate=3").stdout.strip()
+            == "15 at 3"
+        )
 
 
 @pytest.mark.parametrize(
@@ -179,7 +185,7 @@ def test_a_server_takes_none_of_the_flags():
 
 @pytest.mark.slow
 def test_an_installed_name_stands_for_the_class_of_a_machine(plugin):
-    with connect(plugin.Shop, "data") as shop, shop.serve():
+    with connect(plugin.Shop, "data/") as shop, shop.serve():
         pass
 
     [plan] = cli_json("plan", "--machine", "shop", "--target", "data")
