@@ -11,7 +11,7 @@ import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from inspect import Parameter
+from inspect import Parameter, getmembers_static
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -114,8 +114,7 @@ def annotated_options(factory: Factory) -> type | None:
         return None
 
     module = sys.modules.get(getattr(_function_of(factory), "__module__", ""))
-    nested = {name: getattr(factory, name, None) for name in dir(factory)}
-    nested = {name: member for name, member in nested.items() if has_fields(member)}
+    nested = dict(getmembers_static(factory, has_fields))
 
     # Only this annotation is resolved, because another may name what only a type checker imports.
     holder = SimpleNamespace(__annotations__={"options": parameter.annotation})

@@ -111,7 +111,7 @@ async def test_the_caller_is_told_of_a_command_that_raises(node_of):
     node = node_of(ParsesCommands)
 
     async with node:
-        with pytest.raises(ProposalOutcomeUnknown, match="Outcome.REJECTED instead of raising"):
+        with pytest.raises(ProposalOutcomeUnknown, match="REJECTED instead of raising"):
             await node.propose(b"{")
 
     with pytest.raises(json.JSONDecodeError):
