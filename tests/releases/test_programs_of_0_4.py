@@ -17,6 +17,7 @@ from dengine_sm import (
 )
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.config import NodeSection
+from dengine_sm.contract import LogId
 from dengine_sm.errors import ContractViolationError
 
 SNAPSHOTS = "generate_snapshot_data", "apply_snapshot_from_file"
@@ -80,7 +81,10 @@ def builder_in(directory):
 
 @pytest.mark.parametrize("is_instance", [False, True])
 async def test_a_machine_without_get_runs_and_its_reads_raise(tmp_path, caplog, is_instance):
-    cls = ported(Plain, StateMachine, "get")
+    async def reset(self):
+        self.last = LogId.ZERO
+
+    cls = ported(Plain, StateMachine, "get", reset=reset)
     machine = cls(tmp_path / "own") if is_instance else cls
 
     async with builder_in(tmp_path).state_machine(machine).build() as node:
@@ -89,6 +93,13 @@ async def test_a_machine_without_get_runs_and_its_reads_raise(tmp_path, caplog, 
             await node.read(b"a")
 
     assert "which does nothing, for: is_running, get" in caplog.text
+
+
+def test_an_instance_without_reset_is_refused(tmp_path):
+    machine = ported(Plain, StateMachine)(tmp_path / "own")
+
+    with pytest.raises(ContractViolationError, match="reset: missing"):
+        builder_in(tmp_path).state_machine(machine).build()
 
 
 async def test_an_instance_without_snapshots_is_refused(tmp_path):
