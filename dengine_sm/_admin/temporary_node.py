@@ -19,25 +19,22 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import attrs
 
-from dengine_sm._admin.missing_options import MissingOptions, source_for_tool
+from dengine_sm._admin.missing_options import source_for_tool
 from dengine_sm._admin.recover import scratch_for
-from dengine_sm._admin.stopped_copy import node_on_copy
 from dengine_sm._backup.ownership import read_note
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.password_masking import HIDDEN, masked
-from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
-from dengine_sm.node._state.data_directory import DataDirectory
 
 TEMPORARY_NAME = "visitor"
 """The name of a temporary node's directory, which also becomes a part of the node's name."""
@@ -65,8 +62,7 @@ async def temporary_node(
         original: the data directory from which `filled` was restored, if it came from one.
 
     Raises:
-        MissingOptionsError: the replay gives other answers than before, and `config` lacks an
-            option that the last node in `original` had set.
+        MissingOptionsError: `config` lacks an option that the data has noted.
     """
     source = source_for_tool(config, machine)
     with scratch_for(source) as scratch:
@@ -79,9 +75,7 @@ async def temporary_node(
             config, node=section, log=attrs.evolve(config.log, create=bool(filled))
         )
 
-        node = _build(config, source, original)
-        node_context = MissingOptions.of(original, source).replayed_by(node) if original else node
-        async with node_context:
+        async with _build(config, source, original) as node:
             yield node
 
 
@@ -93,12 +87,9 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
     continues the backup that the directory remembers.
 
     Raises:
-        MissingOptionsError: `config` lacks an option that the directory's last node had set, and
-            the temporary node would have another state.
+        MissingOptionsError: `config` lacks an option that the directory has noted.
     """
     source = source_for_tool(config, machine)
-    await _require_same_state(config, source)
-
     remembered_target = read_note(config.node.data_dir).target
     has_its_secret = (
         HIDDEN in remembered_target and masked(config.backup.target) == remembered_target
@@ -110,20 +101,6 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
     config = attrs.evolve(config, history=history, backup=backup)
     async with _build(config, source) as node:
         yield node
-
-
-async def _require_same_state(config: NodeConfig, source: MachineSource) -> None:
-    missing = MissingOptions.of(config.node.data_dir, source)
-    if missing.may_change_server:
-        with closing(DataDirectory(config.node.data_dir)) as directory:
-            directory.open_to_read()
-            await in_thread(missing.require_state, directory)
-
-    # The replay is tried on a copy first. In the directory itself, it could replace the stored
-    # state before a different answer is noticed.
-    if missing.may_change_replay:
-        async with node_on_copy(config, source):
-            pass
 
 
 def _build(config: NodeConfig, source: MachineSource, original: Path | None = None) -> Node:

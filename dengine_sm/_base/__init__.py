@@ -54,6 +54,7 @@ Input and configuration
     location_text.py     expands paths and URLs; refuses texts that must not become directories
     postgres_dsn.py      turns a connection string into libpq's parameters for each server
     structuring.py       converts configuration tables to attrs classes
+    option_names.py      the names of a plugin's options, as data notes them
     option_types.py      reads the further types that the options of plugins may have
     defaults.py          tells a default from an equal value that the user has given
     setting_names.py     lets an error name a setting as the user wrote it

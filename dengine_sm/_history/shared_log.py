@@ -6,12 +6,15 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import partial, reduce
 from itertools import chain, takewhile
+from operator import or_
 from pathlib import Path
 from typing import IO, Any
 
 from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.format_names import is_built_in
+from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError
 from dengine_sm._locations.log_urls import is_cache
@@ -30,6 +33,7 @@ from dengine_sm.log._records import (
     Position,
     RecordDecoder,
     format_in,
+    has_options,
     header_in,
 )
 from dengine_sm.log._retention import LEAST
@@ -302,6 +306,24 @@ class OnServers:
         """Write the snapshot that ends at the log id `start` into a file, as a tar archive."""
         self._run(self._manifest.download(self._published[start], file))
 
+    def options_at(self, index: int) -> NotedOptions:
+        """Return the options that a custom machine has had since the last snapshot up to `index`.
+
+        They are those of the standing note and of the commands, as far as the log is readable.
+        """
+        starts = [start for start in self._positions if start.index <= index]
+        if not starts or is_built_in(self.format):
+            return NotedOptions()
+
+        decoder = self._decoder(max(starts))
+        notes = decoder.option_notes
+        notes.reads_commands = True
+        with suppress(PurgedError, CorruptionError):
+            for records in self._records(decoder.position.sequence):
+                decoder.read(records)
+
+        return reduce(or_, notes.of_commands(0, NotedOptions()), notes.standing.options)
+
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
         """Yield the entries after the log id `start` for ever, and None whenever it has caught up.
 
@@ -355,8 +377,9 @@ class OnServers:
 
 
 def _is_of_a_node(record: Record) -> bool:
-    header = header_in(record)
-    return header.origin != Origin.SEED if header else record.kind != "barrier"
+    if header := header_in(record):
+        return header.origin != Origin.SEED
+    return record.kind != "barrier" and not has_options(record)
 
 
 def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:

@@ -17,6 +17,7 @@ from typing import Protocol
 import attrs
 
 from dengine_sm._base.format_names import MachineKind, as_custom, data_name_in, is_built_in, kind_of
+from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.archive import open_backup, unpack_backup
@@ -30,6 +31,7 @@ from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.formats import stored_formats
+from dengine_sm.node._state.noted_options import options_in
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
 
 OLDEST = Moment(-1)
@@ -89,6 +91,13 @@ class SupportsHoles(Protocol):
         """Return the log ids in `starts` from which the log has no gap up to the index `last`."""
 
 
+class SupportsOptions(Protocol):
+    """A `Source` that knows the names of the plugin's options."""
+
+    def options_at(self, index: int) -> NotedOptions:
+        """Return the options that a restore of the state at a log index has to note."""
+
+
 @attrs.frozen
 class LogRange:
     """A snapshot, or the empty state, and the entries that lead from it to a position."""
@@ -123,6 +132,11 @@ class LogRange:
             "are left out, but some may have been made before that time: the clock was ahead. "
             "To include them, name a position"
         )
+
+    def read_options(self) -> NotedOptions:
+        """Return the options that the range's last state was written with, if they are known."""
+        source = offered(self.source, SupportsOptions)
+        return NotedOptions() if source is None else source.options_at(self.last.index)
 
     @property
     def is_key_value(self) -> bool:
@@ -352,6 +366,10 @@ class InDirectory:
         tail = Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
         return tail.read()
 
+    def options_at(self, index: int) -> NotedOptions:
+        """Return the options that the directory has noted."""
+        return options_in(self._log.parent)
+
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
         """Yield the entries after the log id `start` for ever, and None whenever it has caught up.
 
@@ -389,3 +407,7 @@ class InBackup:
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield nothing, because a backup file has no log entries."""
         return iter(())
+
+    def options_at(self, index: int) -> NotedOptions:
+        """Return the options that the backup has noted."""
+        return self._snapshot.options

@@ -11,17 +11,27 @@ from contextlib import closing
 
 import attrs
 
-from dengine_sm._admin.missing_options import applied_on_server
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
+from dengine_sm._base.library_errors import catchable
+from dengine_sm._identity import identity_of
 from dengine_sm._loader.load import DEFAULT_STORAGE, ON, options_set_by
 from dengine_sm._loader.source import MachineSource
+from dengine_sm._loader.structure import storage_engine_of
 from dengine_sm.config import NodeConfig, StateMachineSection
-from dengine_sm.errors import ConfigError, PluginError, StorageError, StorageLockedError
+from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.errors import (
+    ConfigError,
+    CorruptionError,
+    PluginError,
+    StorageError,
+    StorageLockedError,
+)
 from dengine_sm.node import NodeBuilder
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.formats import stored_formats
-from dengine_sm.node._state.noted_options import noted_in
+from dengine_sm.node._state.noted_options import missing_in, noted_in
+from dengine_sm.storage.engine import Engine
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -101,7 +111,7 @@ def _checked(config: NodeConfig, machine: type | None) -> KeptEngine:
     if noted is None:
         return KeptEngine(config, _with_unknown_options(builder, config))
 
-    if missing := noted.missing_in(options_set_by(noted.backend, config.state_machine.options)):
+    if missing := missing_in(options_set_by(noted.backend, config.state_machine.options), noted):
         raise ConfigError(f"it does not have {missing}, which the last node had set")
     return KeptEngine(config, builder.source())
 
@@ -128,4 +138,53 @@ def _with_unknown_options(builder: NodeBuilder, config: NodeConfig) -> MachineSo
 def _is_on_its_server(source: MachineSource, config: NodeConfig) -> bool:
     with closing(DataDirectory(config.node.data_dir)) as directory:
         directory.open_to_read()
-        return applied_on_server(source, directory) is not None
+        return _applied_on_server(source, directory) is not None
+
+
+def _applied_on_server(source: MachineSource, directory: DataDirectory) -> LogId | None:
+    """Return the id of the last entry applied to the directory's state on the database server.
+
+    The result is None if the server has no such state, or an older one than the directory has
+    recorded. This adds no rows to an empty server, but may leave an empty table there.
+    `destroy_state` must not be called to remove that table: an engine that lacks some of its
+    options could delete the real state with it.
+
+    Raises:
+        StorageError: the server does not answer.
+    """
+    # A copied directory has the identity of its original, whose state must not be opened.
+    state = directory.state
+    if state is None or identity_of(state) is None:
+        return None
+
+    try:
+        with catchable():
+            last_applied = _last_applied(source.create(state))
+    except CorruptionError:
+        return None
+    except Exception as exc:
+        text = f"{state}: cannot read the state: {source.mask(str(exc))}"
+        raise StorageError(text, path=state) from None
+
+    return None if last_applied is None or last_applied < directory.reached else last_applied
+
+
+def _last_applied(machine: StateMachine) -> LogId | None:
+    """Return the id of a stored state's last entry; None if the server has nothing of the state."""
+    engine = storage_engine_of(machine)
+    # The engine is checked first, because starting the machine would write two rows to it.
+    if engine is not None and _is_empty(engine):
+        return None
+
+    machine.start()
+    try:
+        applied = machine.last_applied()
+    finally:
+        machine.stop()
+    return None if engine is None and applied == LogId.ZERO else applied
+
+
+def _is_empty(engine: Engine) -> bool:
+    engine.open()
+    with closing(engine), closing(engine.view()) as view:
+        return next(iter(view.scan(b"", None)), None) is None

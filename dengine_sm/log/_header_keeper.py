@@ -7,12 +7,14 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from dengine_sm._base.option_names import NotedOptions
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log import _header
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
-from dengine_sm.log._records import Header, Origin, Position, header_in, pack_header
+from dengine_sm.log._option_notes import StandingNote, pack_standing
+from dengine_sm.log._records import Header, Origin, Position, has_options, header_in, pack_header
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place
@@ -29,6 +31,8 @@ class HeaderKeeper:
         self._appender = appender
         self._follower = follower
         self.header: Header | None = None
+        self.seeded_options = NotedOptions()
+        """The options that the snapshot of `seed` was written with."""
 
     async def enter(self, machine: _header.MachineDescription) -> None:
         """Check that the log holds the data of `machine`, and append a header if the log has none.
@@ -94,6 +98,10 @@ class HeaderKeeper:
             uploaded = await manifest.upload(metadata, directory, start)
             if await self._is_unused(header):
                 await self._appender.store("state", pack_header(header))
+                if self.seeded_options:
+                    note = StandingNote(0, self.seeded_options)
+                    await self._appender.store("state", pack_standing("", note))
+
                 if await manifest.commit(uploaded, only_as_first=True):
                     return
 
@@ -105,8 +113,8 @@ class HeaderKeeper:
     async def _is_unused(self, own: Header) -> bool:
         """Tell whether the shared log is still new, so that `seed` may fill it with a snapshot.
 
-        Two kinds of record do not count as use: those that the store writes for read barriers, and
-        the header `own`, which an interrupted attempt to seed may have left.
+        The records that the store writes for read barriers do not count as use. Nor do the header
+        `own` and a note of options, which an interrupted attempt to seed may have left.
         """
         store = self._client.store
         call = self._client.call
@@ -115,7 +123,8 @@ class HeaderKeeper:
         with suppress(PurgedError):
             while place.position < tail:
                 for record in await call("read the log", partial(store.read, place)):
-                    if record.kind != "barrier" and header_in(record) != own:
+                    is_of_a_seed = header_in(record) == own or has_options(record)
+                    if record.kind != "barrier" and not is_of_a_seed:
                         return False
                     place = Place(*record[:2])
             return True

@@ -15,6 +15,7 @@ from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._node import Node
 from dengine_sm.node._start.log_identity import check_create
+from dengine_sm.node._start.option_steps import check_options
 from dengine_sm.node._state.checks import check_directory
 
 
@@ -45,6 +46,7 @@ def _check_directory(core: NodeCore) -> None:
     # stored format is then not that backend's, so the format is not checked for such a backend.
     source = None if core.traits.kind is MachineKind.KEY_VALUE else core.source
     check_directory(core.directory, source, core.log_abilities)
+    check_options(core)
 
 
 def _check_backup(core: NodeCore) -> None:

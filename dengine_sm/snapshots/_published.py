@@ -6,6 +6,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError, StorageError
@@ -28,6 +29,8 @@ class PublishedSnapshot:
     metadata: SnapshotMetadata
     directory: Path
     size_bytes: int
+    options: NotedOptions = attrs.field(factory=NotedOptions, kw_only=True)
+    """The options that the state was written with, if the snapshot comes from a backup file."""
 
     def files(self) -> list[Path]:
         """Return the snapshot's files, without any that other programs have added."""

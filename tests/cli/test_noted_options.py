@@ -11,7 +11,15 @@ from loader.toy_plugins import install
 from support.cli import cli, cli_json
 from support.directory_contents import files_in
 
-from dengine_sm import Machine, NodeBuilder, StorageError, command, connect, load_config
+from dengine_sm import (
+    ConfigError,
+    Machine,
+    NodeBuilder,
+    StorageError,
+    command,
+    connect,
+    load_config,
+)
 from dengine_sm.cli._run import _node_to_run
 from dengine_sm.cli._target import Target
 from dengine_sm.kv import Put, encode_command
@@ -107,8 +115,9 @@ def plugins(tmp_path, monkeypatch):
         sys.modules.pop(f"toy_{name}", None)
 
 
-def configure(backend, **options):
+def configure(backend, forget=(), **options):
     lines = ['node.data_dir = "data"', f'state_machine.backend = "{backend}"']
+    lines += [f"state_machine.forget_options = {json.dumps(forget)}"]
     lines += [f"state_machine.options.{name} = {json.dumps(one)}" for name, one in options.items()]
     Path("node.toml").write_text("\n".join(lines))
     return load_config("node.toml")
@@ -151,9 +160,16 @@ def assert_names(text, option):
 
 @pytest.mark.parametrize(
     "words",
-    [["delete", "key"], ["purge", "--yes"], ["snapshot"], ["recover", "--from", "log"]],
+    [
+        ["delete", "key"],
+        ["purge", "--yes"],
+        ["snapshot"],
+        ["recover", "--from", "log"],
+        ["recover"],
+        ["backup", "monday.tar"],
+    ],
 )
-def test_a_change_on_another_database_is_refused(words):
+def test_a_tool_on_another_database_is_refused(words):
     run(configure("server", database="shop-db"), PUT)
     before = files_in(Path("shop-db")), files_in(Path("data/log"))
 
@@ -165,20 +181,36 @@ def test_a_change_on_another_database_is_refused(words):
     cli(*words, *CONFIGURED)
 
 
-def test_a_tool_on_a_copy_goes_on_and_leaves_the_note(caplog):
+def test_a_tool_that_needs_no_server_goes_on_and_no_value_is_stored():
     run(configure("server", database="shop-db"), PUT)
+    cli("backup", "monday.tar", *CONFIGURED)
     before = files_in(Path("data"))
 
-    cli("backup", "monday.tar", *ON_DATA)
-    survey = cli("recover", *ON_DATA).stdout
+    for target in ("data/", "monday.tar"):
+        assert cli("get", "key", "--target", target).stdout == "to-be-erased\n"
 
-    assert cli("get", "key", "--target", "monday.tar").stdout == "to-be-erased\n"
-    assert "--from log: reaches entry" in survey
-    assert_names(survey, "database")
     assert files_in(Path("data")) == before
-    assert not any(b"shop-db" in content for content in before.values())
+    stored = [*before.values(), Path("monday.tar").read_bytes()]
+    for value in (b"shop-db", b"shop-db".hex().encode()):
+        assert not any(value in content for content in stored)
     assert not has_rows("default-db")
-    assert "option" not in caplog.text
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_a_node_on_another_database_is_refused_until_it_forgets_the_option(is_restored):
+    run(configure("server", database="shop-db"), PUT)
+    if is_restored:
+        cli("backup", "monday.tar", *CONFIGURED)
+        shutil.rmtree("data")
+        cli("restore", "monday.tar", *ON_DATA)
+
+    with pytest.raises(ConfigError, match=r'another database.*forget_options = \["database"\]'):
+        run(configure("server"))
+    assert not has_rows("default-db")
+
+    run(configure("server", forget=["database"]))
+    run(configure("server"))
+    assert has_rows("default-db")
 
 
 def test_a_backup_without_the_plugin_switches_nothing(caplog):
@@ -190,44 +222,22 @@ def test_a_backup_without_the_plugin_switches_nothing(caplog):
     assert not caplog.text
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
-def test_an_old_copy_in_the_default_database_is_refused(is_killed):
-    run(configure("server"), PUT)
-    old_record = Path("data/STATE").read_bytes()
-    run(configure("server", database="shop-db"), PUT)
-    if is_killed:  # only a stop records how far the state has come
-        Path("data/STATE").write_bytes(old_record)
-
-    assert_names(cli("purge", "--yes", *ON_DATA, code=3).stderr, "database")
-
-
-def test_a_snapshot_reveals_an_old_copy_when_the_log_is_lost():
-    run(configure("server"), PUT)
-    old_record = Path("data/STATE").read_bytes()
-    run(configure("server", database="shop-db"), PUT)
-    cli("snapshot", *CONFIGURED)
-    Path("data/STATE").write_bytes(old_record)
-    shutil.rmtree("data/log")
-
-    assert_names(cli("recover", "--from", "state", *ON_DATA, code=3).stderr, "database")
-
-
-def test_an_option_with_its_default_value_is_missing():
-    run(configure("server", database="shop-db"), PUT)
-    configure("server", database="default-db")
-
-    assert_names(cli("purge", "--yes", *CONFIGURED, code=3).stderr, "database")
-
-
-@pytest.mark.parametrize(("backend", "warnings"), [("server", 1), ("local", 0)])
-def test_a_tool_that_finds_the_state_goes_on(backend, warnings, caplog):
-    run(configure(backend, pool=5), PUT)
+def test_a_tool_on_an_engine_in_the_directory_goes_on_and_leaves_the_note(caplog):
+    run(configure("local", pool=5), PUT)
     note = Path("data/.options").read_bytes()
 
     cli("delete", "key", *ON_DATA)
 
     assert Path("data/.options").read_bytes() == note
-    assert len(caplog.messages) == caplog.text.count("the option pool of") == warnings
+    assert not caplog.text
+
+
+def test_a_tool_with_a_further_option_of_an_engine_does_not_lock_the_node_out():
+    run(configure("server"), PUT)
+    configure("server", pool=5)
+    cli("delete", "key", *CONFIGURED)
+
+    assert backend_of_run() == "server"
 
 
 def test_a_variable_gives_the_missing_option():
@@ -268,17 +278,22 @@ def test_a_machine_on_another_database_is_refused():
         ["backup", "monday.tar"],
         ["query", "total"],
         ["call", "1", "--machine", "toy_wallet:Wallet"],
+        ["recover"],
         ["recover", "--from", "log"],
+        ["verify", "--backend", "wallet"],
+        ["verify", "--backend", "wallet", "--replay"],
     ],
 )
-def test_a_replay_with_other_answers_is_refused(words):
-    run(configure("wallet", limit=1000), b"500", b"5", is_killed=True)
+def test_a_tool_without_the_option_is_refused_although_no_answer_would_differ(words):
+    run(configure("wallet", limit=1000), b"5", is_killed=True)
+    before = files_in(Path("data"))
 
     refused = cli(*words, *ON_DATA, code=3)
 
     assert_names(refused.stderr, "limit")
+    assert files_in(Path("data")) == before
     assert not Path("monday.tar").exists()
-    assert cli("query", "total", *CONFIGURED).stdout == "505"
+    assert cli("query", "total", *CONFIGURED).stdout == "5"
 
 
 def test_a_status_needs_no_replay():
@@ -289,37 +304,16 @@ def test_a_status_needs_no_replay():
     assert (status["backend"], status["commit_index"] > 0) == ("wallet", True)
 
 
-@pytest.mark.parametrize("words", [["backup", "monday.tar"], ["query", "total"], ["recover"]])
-def test_a_replay_with_the_same_answers_warns(words, caplog):
-    run(configure("wallet", limit=1000), b"5", is_killed=True)
-
-    cli(*words, *ON_DATA)
-
-    assert len(caplog.messages) == 1
-    assert_names(caplog.text, "limit")
-
-
-def test_other_answers_without_a_missing_option_warn(caplog):
-    run(configure("wallet", limit=1000), b"500", is_killed=True)
-    configure("wallet", limit=20)
-
-    cli("backup", "monday.tar", *CONFIGURED)
-
-    assert "gave another answer than before" in caplog.text
-
-
 # A node
 
 
-def test_a_node_warns_once_of_an_option_that_was_removed(caplog):
+def test_an_engine_in_the_directory_may_lose_an_option(caplog):
     run(configure("local", pool=5, max_value_bytes=1000), PUT)
+
+    run(configure("local"))
+
+    assert backend_of_run() == "local"
     assert not caplog.text
-
-    run(configure("local"))
-    run(configure("local"))
-
-    assert len(caplog.messages) == 1
-    assert_names(caplog.text, "pool")
 
 
 def test_a_damaged_note_is_unknown_and_written_again(caplog):
@@ -340,18 +334,6 @@ def test_the_note_of_an_earlier_backend_is_ignored():
     Path("data/.options").write_bytes(note)  # as a switch by 0.13.0 leaves it
 
     assert backend_of_run() == "local"
-
-
-def test_the_note_of_deleted_data_is_ignored(caplog):
-    run(configure("local", pool=5), PUT)
-    note = Path("data/.options").read_bytes()
-    shutil.rmtree("data")
-    Path("data").mkdir()
-    Path("data/.options").write_bytes(note)
-
-    run(configure("local"))
-
-    assert not caplog.text
 
 
 @pytest.mark.parametrize("has_note", [True, False])

@@ -2,6 +2,8 @@
 
 import pytest
 
+from dengine_sm._base.option_names import NotedOptions
+from dengine_sm.log._option_notes import pack_trailer
 from dengine_sm.log._records import SEAL, delayed_record, pack_commands
 from dengine_sm.log._version_entries import VersionEntry
 from dengine_sm.log.store import Record
@@ -9,6 +11,7 @@ from dengine_sm.log.store import Record
 BATCHES = {
     "commands": ([b"pay", b""], []),
     "envelopes": ([b"pay", bytes(16) + b"pay"], [1]),
+    "names of options": ([b"pay"], [], pack_trailer(NotedOptions("points", frozenset({"rate"})))),
     "a version entry": ([VersionEntry(b"pay")], []),
 }
 

@@ -2,6 +2,7 @@
 
 steps.py               the whole start, step by step; read this file first
 log_identity.py        refuses a log other than the one that the node has used before
+option_steps.py        checks and notes the names of a plugin's options
 cache_expiry.py        deletes unused caches of shared logs, and sets aside that of a replaced log
 decimal_check.py       warns if a custom machine has another `decimal` context than its program
 evaluation_context.py  what the evaluator of a `Machine` may ask of its node

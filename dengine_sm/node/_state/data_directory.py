@@ -162,6 +162,9 @@ class DataDirectory:
                 self.refuse_moved()
             # This is decided under the lock, because another node may have filled the directory.
             self.is_new = self.is_empty()
+            if self.is_new:  # `rm -r DATA/*` skips names that begin with a dot
+                (self.path / OPTIONS).unlink(missing_ok=True)
+
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
         self._find_state()
@@ -236,7 +239,7 @@ class DataDirectory:
         with suppress(OSError):
             store.directory.rmdir()
 
-        for name in ("STATE", NOTE_FILE):
+        for name in ("STATE", NOTE_FILE, OPTIONS):
             (self.path / name).unlink(missing_ok=True)
 
         self._record = None

@@ -1,56 +1,121 @@
-"""The file `.options`, in which a directory notes which options of its backend a node has set.
+"""Refuses to run a plugin without an option that the data was written with.
 
-The file has only the options' names, because a value may be a secret. A missing or damaged file
-means that the options are unknown. `_admin/missing_options.py` decides what a tool does if its own
-configuration lacks one of these options.
+A node or a tool is refused if it would run a custom machine, or open a state on a database server,
+without a noted option. The default could give logged commands another meaning, or name another
+database. On a shared log, only a replay of commands that ran with the option is refused, so that
+hosts can change their options one at a time.
+
+Data notes the options that had other values than their defaults: a directory in the file
+`.options`, a shared log as `log/_option_notes.py` describes, and a backup file in its first header.
+An option that is given counts, whatever its value. A name leaves the note when a service starts
+with the default value, with a plugin that no longer declares the option, or with that name in
+`forget_options`. The last needs a start that replays no command.
 """
 
 from __future__ import annotations
 
-import logging
+import json
+import os
 from contextlib import suppress
 from pathlib import Path
 
 import attrs
 
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.option_names import NotedOptions, options_from
 from dengine_sm._base.shortage import suppress_unless_shortage
 from dengine_sm._loader.load import DEFAULT_STORAGE, ON
 from dengine_sm._loader.options import SetOptions
-from dengine_sm.errors import StorageError
-from dengine_sm.files import read_file, write_file
-from dengine_sm.node._state.data_directory import OPTIONS, DataDirectory, stored_by
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._traits import traits_of
+from dengine_sm.errors import ConfigError, StorageError
+from dengine_sm.files import read_file, storage_errors, sync_path, write_file
+from dengine_sm.node._state.data_directory import OPTIONS, stored_by
 
-_VERSION = 1
+_TO_GIVE = (
+    "Set it under [state_machine.options], and give that configuration file as --target, or to "
+    "connect."
+)
 
-logger = logging.getLogger("dengine_sm.node")
+
+class MissingOptionsError(ConfigError):
+    """A node or a tool lacks an option that its data has noted."""
 
 
-@attrs.frozen
-class NotedOptions:
-    """Options that the last node in a directory had set to other values than their defaults."""
+# The rule
 
-    backend: str
-    names: frozenset[str]
 
-    def __bool__(self) -> bool:
-        return bool(self.names)
+def own_options(source: MachineSource) -> NotedOptions:
+    """Return the options that a machine's configuration has changed from their defaults."""
+    return NotedOptions(source.options.backend, source.options.changed)
 
-    def __str__(self) -> str:
-        noun = "option" if len(self.names) == 1 else "options"
-        return f"the {noun} {', '.join(sorted(self.names))} of {self.backend!r}"
 
-    def missing_in(self, options: SetOptions) -> NotedOptions:
-        """Return those of these options that are not set in `options`, and so have their defaults.
+def missing_in(options: SetOptions, noted: NotedOptions) -> NotedOptions:
+    """Return the noted options that are not given, except those that their plugin has dropped."""
+    names = noted.names - options.given
+    if options.backend == noted.backend:
+        names &= options.declared
+    return attrs.evolve(noted, names=names)
 
-        If `options` is for another backend, all of these options are missing.
-        """
-        is_same_backend = options.backend == self.backend
-        return attrs.evolve(self, names=self.names - options.changed) if is_same_backend else self
+
+def is_custom(source: MachineSource) -> bool:
+    """Tell whether the log has a machine's commands, whose meaning its options may change."""
+    return traits_of(source.sample()).is_versioned_by_node
+
+
+def _needed_by(source: MachineSource, noted: NotedOptions) -> NotedOptions:
+    """Return the missing options on which a custom machine, or a state on a server, may depend."""
+    missing = missing_in(source.options, noted)
+    is_on_its_server = source.destroys and source.options.backend == noted.backend
+    return missing if missing and (is_on_its_server or is_custom(source)) else NotedOptions()
+
+
+def without_forgotten(source: MachineSource, noted: NotedOptions) -> NotedOptions:
+    """Return a note without the names in `[state_machine] forget_options`."""
+    return attrs.evolve(noted, names=noted.names - source.options.forgotten)
+
+
+def require_options(source: MachineSource, noted: NotedOptions) -> None:
+    """Raise `MissingOptionsError` unless a machine may open data with this note."""
+    if missing := without_forgotten(source, _needed_by(source, noted)):
+        risk = "name another database"
+        when = ""
+        if is_custom(source):
+            risk = "give commands another meaning"
+            when = " after a clean stop"
+
+        raise MissingOptionsError(
+            f"the data was written with {missing}, which this configuration lacks, and a default "
+            f"could {risk}. {_TO_GIVE} To do without, give the default value once, or set "
+            f"{_forgetting(missing)}{when}. Nothing was changed"
+        )
+
+
+def require_options_to_replay(source: MachineSource, noted: NotedOptions) -> None:
+    """Raise `MissingOptionsError` unless a machine may replay commands that ran with `noted`."""
+    if (missing := missing_in(source.options, noted)) and is_custom(source):
+        raise MissingOptionsError(
+            f"the log has commands to replay that ran with {missing}, which this configuration "
+            f"lacks, and a default could give them another meaning. {_TO_GIVE} To do without, "
+            "start with the earlier options, let a snapshot cover the last command, as a clean "
+            f"stop of all hosts or 'dengine-sm snapshot' does, and then set {_forgetting(missing)}"
+        )
+
+
+def _forgetting(missing: NotedOptions) -> str:
+    return f"[state_machine] forget_options = {json.dumps(sorted(missing.names))}"
+
+
+# The file `.options`
+
+
+def options_in(data_dir: Path) -> NotedOptions:
+    """Return the options that a directory has noted; none if its file is missing or damaged."""
+    return _read(data_dir) or NotedOptions()
 
 
 def noted_in(data_dir: Path) -> NotedOptions | None:
-    """Return the options that the last node in a directory had set; None if they are unknown."""
+    """Return the note of the backend that has stored a directory's state; None if it has none."""
     noted = _read(data_dir)
 
     # In a directory whose backend 0.13.0 or earlier has switched, the file names the old backend.
@@ -60,52 +125,31 @@ def noted_in(data_dir: Path) -> NotedOptions | None:
 
 def _read(data_dir: Path) -> NotedOptions | None:
     with suppress_unless_shortage(StorageError, ValueError):
-        match decode(read_file(data_dir / OPTIONS)):
-            case [int(version), str(backend), list(names)] if version == _VERSION:
-                return NotedOptions(backend, frozenset(map(str, names)))
+        return options_from(decode(read_file(data_dir / OPTIONS)))
     return None
 
 
-def warn_of_missing(directory: DataDirectory, options: SetOptions) -> None:
-    """Warn if a starting node lacks options that the last node in its directory had set.
+def write_options(data_dir: Path, options: NotedOptions) -> None:
+    """Replace a directory's note durably. A default backend, or none, leaves no file.
 
-    This is only a warning, because an operator may have removed the options on purpose.
+    A failure is ignored unless the note gains a name, so that a node can serve on a full disk.
     """
-    if directory.is_new or directory.is_restored:
-        # The file may be left from earlier data, because `rm -r DATA/*` skips names with a dot.
-        _forget(directory.path)
+    earlier = _read(data_dir)
+    if options == earlier:
         return
 
-    noted = noted_in(directory.path)
-    is_switch = noted is not None and options.backend not in ("", noted.backend)
-    if noted is None or is_switch:  # a change of backend has a warning of its own
-        return
-
-    if missing := noted.missing_in(options):
-        logger.warning(
-            "%s: the last node had set %s, but this node has not. Unless you have removed that on "
-            "purpose, stop this node, and give its configuration file as --target, or to connect",
-            directory.path,
-            missing,
-        )
-
-
-def note(data_dir: Path, options: SetOptions) -> None:
-    """Write to the file `.options` which options a node that has started has set.
-
-    Without a backend, or for one in `DEFAULT_STORAGE`, the file is removed instead. A failed write
-    is ignored, so that a full disk does not keep the node from serving.
-    """
-    if options.backend in ("", *DEFAULT_STORAGE):
-        _forget(data_dir)
-        return
-
-    noted = NotedOptions(options.backend, options.changed)
-    if noted != _read(data_dir):
+    if options.names - (earlier or NotedOptions()).names:
+        _write(data_dir, options)
+    else:
         with suppress(StorageError):
-            write_file(data_dir / OPTIONS, encode([_VERSION, noted.backend, sorted(noted.names)]))
+            _write(data_dir, options)
 
 
-def _forget(data_dir: Path) -> None:
-    with suppress(OSError):
-        (data_dir / OPTIONS).unlink()
+def _write(data_dir: Path, options: NotedOptions) -> None:
+    path = data_dir / OPTIONS
+    if options.backend not in ("", *DEFAULT_STORAGE):
+        write_file(path, encode(options.as_stored()))
+    elif os.path.lexists(path):
+        with storage_errors(path, "delete"):
+            path.unlink()
+            sync_path(data_dir)

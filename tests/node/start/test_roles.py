@@ -257,20 +257,24 @@ async def test_a_host_that_has_replayed_leaves_the_snapshot_to_one_that_has_answ
 # The data directory
 
 
-@pytest.mark.parametrize("role", [SERVICE, TOOL, COPY, TRIAL])
-async def test_only_a_service_compares_and_notes_its_options(tmp_path, caplog, role):
-    def with_options(*names):
-        return source_of(watched(), options=SetOptions("wallet", frozenset(names)))
+@pytest.mark.parametrize(
+    ("role", "expected"),
+    [(SERVICE, {"size"}), (TOOL, {"url", "size"}), (COPY, {"url"}), (TRIAL, {"url"})],
+)
+async def test_a_tool_adds_its_options_to_the_note_and_only_a_service_drops_any(
+    tmp_path, role, expected
+):
+    def with_changed(name):
+        both = frozenset({"url", "size"})
+        return source_of(watched(), options=SetOptions("wallet", frozenset({name}), both, both))
 
-    async with quick_node(with_options("url"), tmp_path):
+    async with quick_node(with_changed("url"), tmp_path):
         pass
 
-    async with quick_node(with_options("size"), tmp_path, role):
+    async with quick_node(with_changed("size"), tmp_path, role):
         pass
 
-    is_service = role is SERVICE
-    assert noted_options.noted_in(tmp_path).names == {"size" if is_service else "url"}
-    assert ("the last node had set the option url" in caplog.text) == is_service
+    assert noted_options.options_in(tmp_path).names == expected
 
 
 async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_path, caplog):

@@ -1,0 +1,127 @@
+"""The steps of a start that check and note a plugin's options; see `_state/noted_options.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from dengine_sm._base.option_names import NotedOptions
+from dengine_sm._base.threads import in_thread
+from dengine_sm.node._core import NodeCore
+from dengine_sm.node._state.noted_options import (
+    is_custom,
+    missing_in,
+    options_in,
+    own_options,
+    require_options,
+    require_options_to_replay,
+    without_forgotten,
+    write_options,
+)
+
+
+def check_options(core: NodeCore) -> None:
+    """Refuse a node that lacks an option of its directory's note, unless its log is shared."""
+    if core.shared is None and (noted := _noted(core)) and not core.directory.is_empty():
+        require_options(core.source, noted)
+
+
+def _noted(core: NodeCore) -> NotedOptions:
+    return options_in(core.role.original or core.directory.path)
+
+
+@contextmanager
+def guarding_replay(core: NodeCore) -> Iterator[None]:
+    """In the block, fail before a custom machine gets a command that ran with a missing option.
+
+    A node that has started follows its log whatever options the other hosts get.
+    """
+    # The trial of `auto_restore` precedes the old instance's last snapshot, and saves nothing.
+    if not core.manager.is_custom or core.role.is_trial:
+        yield
+        return
+
+    in_directory = _noted(core)
+    cluster = core.log_abilities.unwrapped
+    notes = None if cluster is None else cluster.option_notes()
+
+    def check(first_index: int) -> None:
+        for noted in notes.of_commands(first_index, in_directory) if notes else [in_directory]:
+            require_options_to_replay(core.source, noted)
+
+    if cluster is not None and notes is not None:
+        cluster.run_with_options(own_options(core.source))
+        notes.reads_commands = True
+
+    core.applier.before_commands = check
+    try:
+        yield
+    finally:
+        core.applier.before_commands = None
+        if notes is not None:
+            notes.reads_commands = False
+
+
+async def note_options(core: NodeCore) -> None:
+    """Note the node's options durably, after it has caught up and before its first command.
+
+    An earlier note would outlast a refused replay, and then refuse the earlier options.
+    """
+    role = core.role
+    source = core.source
+    if role.is_copy or role.is_trial:
+        return
+
+    own = own_options(source)
+    noted = _noted(core)
+    if core.shared is not None:
+        if not role.is_temporary:
+            await in_thread(write_options, core.directory.path, own)
+            await _note_in_log(core)
+    elif not role.is_temporary:
+        # The names in `forget_options` stay until `forget_options` below has taken its snapshot.
+        forgotten = missing_in(source.options, noted) if core.manager.is_custom else NotedOptions()
+        await in_thread(write_options, core.directory.path, forgotten | own)
+    elif own and core.manager.is_custom:
+        await in_thread(write_options, core.directory.path, noted | own)
+
+
+async def _note_in_log(core: NodeCore) -> None:
+    cluster = core.log_abilities.unwrapped
+    if cluster is None or not core.manager.is_custom:
+        return
+
+    standing = cluster.option_notes().standing.options
+    omitted = without_forgotten(core.source, missing_in(core.source.options, standing))
+    options = own_options(core.source) | omitted
+    if options != standing and (options or standing):
+        await cluster.note_options(options)
+
+
+async def forget_options(core: NodeCore) -> None:
+    """Drop the names in `forget_options` from the directory's note, once a snapshot has the state.
+
+    A state on disk may be ahead of the newest snapshot. A rebuild or a tool would then replay the
+    commands between the two, which ran with those options.
+    """
+    role = core.role
+    if role.is_temporary or role.is_copy or role.is_trial or core.shared is not None:
+        return
+    if not (core.manager.is_custom and missing_in(core.source.options, _noted(core))):
+        return
+
+    index = core.progress.applied.index
+    await core.snapshotter.cover(index)
+    if core.snapshotter.newest.index >= index:
+        await in_thread(write_options, core.directory.path, own_options(core.source))
+
+
+def options_for_backup(core: NodeCore) -> NotedOptions:
+    """Return the options that a backup file of the node's state has to note."""
+    source = core.source
+    cluster = core.log_abilities.unwrapped
+    if is_custom(source):
+        noted = _noted(core) if cluster is None else cluster.option_notes().standing.options
+        return own_options(source) | without_forgotten(source, missing_in(source.options, noted))
+
+    return own_options(source) if source.destroys else NotedOptions()

@@ -1,0 +1,205 @@
+"""A custom machine does not run on a directory or a backup without an option that it has noted."""
+
+import tarfile
+from pathlib import Path
+
+import pytest
+from support.cli import cli
+from support.directory_contents import files_in
+from support.points import (
+    configure,
+    edit_plugin,
+    empty_as_a_shell_does,
+    keep_state_on_disk,
+    points,
+    total_after,
+)
+
+from dengine_sm import ConfigError, NodeBuilder, StorageError, connect, load_config
+
+__all__ = ["points"]
+pytestmark = pytest.mark.usefixtures("points")
+
+REFUSAL = r"written with the option rate of 'points'.*forget_options = \[\"rate\"\]"
+REFUSED_REPLAY = "commands to replay that ran with the option rate of 'points'"
+CONFIGURED = "--target", "node.toml"
+
+
+def assert_refused(place="data"):
+    with pytest.raises(ConfigError, match=REFUSAL):
+        total_after(configure(place))
+
+
+def back_up():
+    total_after(configure(rate=10), 2)
+    cli("backup", "monday.tar", *CONFIGURED)
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_refused_start_changes_nothing(is_killed):
+    total_after(configure(rate=10), 2, is_killed=is_killed)
+    before = files_in(Path("data"))
+
+    assert_refused()
+
+    assert files_in(Path("data")) == before
+    assert total_after(configure(rate=10)) == 20
+
+
+def test_the_class_without_its_plugin_is_refused():
+    total_after(configure(rate=10), 2)
+    from toy_points import Points
+
+    with pytest.raises(ConfigError, match=REFUSAL), connect(Points, "data/").serve() as service:
+        service.query(b"")
+
+
+def test_config_check_foresees_the_refusal():
+    total_after(configure(rate=10), 2)
+    configure()
+
+    assert "the option rate of" in cli("config", "check", "node.toml", code=3).stderr
+
+
+def test_a_node_does_not_serve_unless_the_note_is_written():
+    total_after(configure(), 2)
+    Path("data/.options.tmp").mkdir()
+
+    with pytest.raises(StorageError, match=r"\.options"):
+        total_after(configure(rate=10), 1)
+
+    assert total_after(configure()) == 2
+
+
+def test_a_tool_notes_the_option_of_its_command():
+    total_after(configure(), 2)
+    configure(rate=10)
+
+    cli("call", "order", *CONFIGURED)
+
+    assert_refused()
+
+
+# The ways out
+
+
+def test_the_default_value_counts_as_given_and_drops_the_note():
+    total_after(configure(rate=10), 2)
+
+    assert total_after(configure(rate=1), 1) == 21
+    assert total_after(configure(), 1) == 22
+
+
+def test_an_option_is_forgotten_only_when_no_command_is_left_to_replay():
+    total_after(configure(rate=10, note="kept"), 2, is_killed=True)
+
+    with pytest.raises(ConfigError, match=REFUSED_REPLAY):
+        total_after(configure(forget=["rate"], note="kept"))
+
+    assert total_after(configure(rate=10, note="kept")) == 20
+    assert total_after(configure(forget=["rate"], note="kept"), 1, is_killed=True) == 21
+    assert total_after(configure(forget=["rate"], note="kept"), is_killed=True) == 21
+    assert total_after(configure(note="kept")) == 21
+    with pytest.raises(ConfigError, match="the option note of"):
+        total_after(configure())
+
+
+def test_a_state_on_disk_gets_a_snapshot_before_its_option_is_forgotten():
+    keep_state_on_disk()
+    total_after(configure(rate=10), 2)
+    assert not any(Path("data/snapshots").iterdir())
+
+    total_after(configure(forget=["rate"]))
+
+    configure()
+    assert cli("query", "total", *CONFIGURED).stdout == "20"  # it replays on a copy
+
+
+def test_a_plugin_that_no_longer_declares_the_option_drops_it():
+    total_after(configure(rate=10), 2)
+    edit_plugin("rate: int = 1", "")
+
+    assert total_after(configure()) == 20
+
+    edit_plugin("note: str", "rate: int = 1\n    note: str")
+    assert total_after(configure()) == 20
+
+
+def test_an_option_cannot_be_both_set_and_forgotten():
+    with pytest.raises(ConfigError, match="'rate' is also set"):
+        configure(forget=["rate"], rate=10)
+
+
+@pytest.mark.parametrize("forget", [(), ("rate", "note")])
+def test_the_output_of_config_show_loads(forget):
+    configure(forget=forget)
+
+    Path("shown.toml").write_text(cli("config", "show", "node.toml").stdout)
+
+    assert load_config("shown.toml").state_machine.forget_options == forget
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_the_note_of_deleted_data_is_ignored(is_restored):
+    total_after(configure("plain"), 2)
+    cli("backup", "plain.tar", *CONFIGURED)
+    total_after(configure(rate=10), 2)
+
+    empty_as_a_shell_does("data")
+    if is_restored:
+        cli("restore", "plain.tar", "--target", "data/")
+
+    assert total_after(configure(), 1, is_killed=True) == total_after(configure())
+
+
+# Backups and copies
+
+
+@pytest.mark.parametrize("source", ["monday.tar", "data/"])
+def test_a_restored_directory_has_the_note(source):
+    back_up()
+
+    cli("restore", source, "--target", "restored/")
+
+    assert_refused("restored")
+    assert total_after(configure("restored", rate=10), 1) == 30
+
+
+def test_a_recovered_directory_keeps_the_note():
+    total_after(configure(rate=10), 2, is_killed=True)
+
+    cli("recover", "--from", "log", *CONFIGURED)
+
+    assert_refused()
+
+
+@pytest.mark.parametrize("words", [["query", "total"], ["verify"]])
+def test_a_tool_does_not_run_a_backup_file_without_the_option(words):
+    back_up()
+    variables = {"DENGINE_SM__STATE_MACHINE__BACKEND": "points"}
+    words = [*words, "--target", "monday.tar"]
+    if "verify" in words:
+        words += ["--backend", "points"]
+
+    assert "the option rate of" in cli(*words, env=variables, code=3).stderr
+    cli(*words, env=variables | {"DENGINE_SM__STATE_MACHINE__OPTIONS__RATE": "10"})
+
+
+async def test_the_names_are_no_member_of_a_running_nodes_archive():
+    async with NodeBuilder(configure(rate=10)).build() as node:
+        await node.propose(b"order")
+        content = b"".join([piece async for piece in node.backup()])
+        [snapshot] = Path("data/snapshots").iterdir()
+    Path("monday.tar").write_bytes(content)
+
+    with tarfile.open("monday.tar") as archive:
+        assert archive.getnames() == sorted(path.name for path in snapshot.iterdir())
+        assert b"rate".hex() in archive.pax_headers["comment"]
+
+
+def test_damaged_names_are_damage_of_the_backup():
+    back_up()
+    file = Path("monday.tar")
+    file.write_bytes(file.read_bytes().replace(b"rate".hex().encode(), b"late".hex().encode()))
+
+    assert "names of its options" in cli("verify", "--target", file, code=4).stdout
