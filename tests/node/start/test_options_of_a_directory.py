@@ -1,6 +1,7 @@
 """A custom machine does not run on a directory or a backup without an option that it has noted."""
 
 import tarfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from support.points import (
 )
 
 from dengine_sm import ConfigError, NodeBuilder, StorageError, connect, load_config
+from dengine_sm.node._state.data_directory import DataDirectory
 
 __all__ = ["points"]
 pytestmark = pytest.mark.usefixtures("points")
@@ -150,6 +152,16 @@ def test_the_note_of_deleted_data_is_ignored(is_restored):
         cli("restore", "plain.tar", "--target", "data/")
 
     assert total_after(configure(), 1, is_killed=True) == total_after(configure())
+
+
+def test_the_note_of_deleted_data_is_gone_before_a_start_writes_anything():
+    total_after(configure(rate=10), 2)
+    empty_as_a_shell_does("data")
+
+    with closing(DataDirectory(Path("data"))) as directory:
+        directory.open(require_data=False)
+
+    assert not Path("data/.options").exists()
 
 
 # Backups and copies
