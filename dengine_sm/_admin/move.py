@@ -30,6 +30,7 @@ from dengine_sm.errors import CommitLogError, SnapshotError, StorageError
 from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
 from dengine_sm.node._state.carried_files import delete_notes
 from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_owner
+from dengine_sm.node._state.noted_options import options_in, write_options
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.snapshots import PublishedSnapshot
 
@@ -172,6 +173,7 @@ def to_directory(
                 (staging_dir / ANSWERS).rename(data_dir / ANSWERS)
             for name in _FILLED:
                 (staging_dir / name).rename(data_dir / name)
+            write_options(data_dir, options_in(staging_dir))
             remove_directory(staging_dir)
 
             hand_to_owner(data_dir)

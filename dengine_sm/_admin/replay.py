@@ -12,6 +12,7 @@ keep their rules. They are then replayed by themselves, and are left out if thei
 from __future__ import annotations
 
 import asyncio
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
@@ -27,11 +28,19 @@ from dengine_sm._base.format_names import as_declared, is_older, other_machine, 
 from dengine_sm._base.library_errors import is_error
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.short_traceback import one_line
+from dengine_sm._base.signatures import offered
 from dengine_sm._base.source_lines import raised_at
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import NO_START, InDirectory, Source, first_format, read_errors
+from dengine_sm._history.source import (
+    NO_START,
+    InDirectory,
+    Source,
+    SupportsOptions,
+    first_format,
+    read_errors,
+)
 from dengine_sm._loader.source import MachineSource, install_into
 from dengine_sm._locations.parsing import Location
 from dengine_sm._traits import traits_of
@@ -51,6 +60,7 @@ from dengine_sm.log._answer_comparison import (
 from dengine_sm.log._version_entries import split_by_version
 from dengine_sm.node._state.carried_files import write_notes
 from dengine_sm.node._state.failed_command import FailedCommand
+from dengine_sm.node._state.noted_options import require_options_to_replay
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions.replayed_answers import ANSWERS, StoredNotes, is_same_answer
 from dengine_sm.node._versions.versions import Versions
@@ -149,6 +159,9 @@ def replay_answers(
             _open(where, scratch, branch) as history,
         ):
             starts = _Starts(history, source)
+            if (noting := offered(history, SupportsOptions)) is not None:
+                require_options_to_replay(source, noting.options_at(sys.maxsize))
+
             return _replay_all(starts, source, since or Moment(0), scratch, report)
 
     return despite_expiry(attempt)

@@ -31,13 +31,16 @@ from dengine_sm._backup.downloads import Downloads
 from dengine_sm._backup.protocols import RealClock
 from dengine_sm._backup.retries import BRIEF_S, READ_S, RetryingTarget
 from dengine_sm._backup.targets import open_target
+from dengine_sm._base.codec import decode
 from dengine_sm._base.format_names import check_known, is_built_in
+from dengine_sm._base.option_names import NotedOptions, options_from
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._locations.parsing import no_backup
 from dengine_sm.backup import BackupTarget, ObjectMissingError
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotCorruptionError, StorageError
+from dengine_sm.files import checked_content
 from dengine_sm.snapshots import (
     ByteStream,
     PublishedSnapshot,
@@ -239,6 +242,13 @@ class InContinuousBackup:
             listings = layout.list_branches(self._target, f"ends/{number:08}/")
             ends = listings[number].ends if listings else ends
         return None
+
+    def options_at(self, index: int) -> NotedOptions:
+        """Return the options in `options_file`; none if that file is missing or damaged."""
+        with suppress(CorruptionError, ValueError):
+            content = checked_content(self.options_file(index), Path(".options"))
+            return options_from(decode(content)) or NotedOptions()
+        return NotedOptions()
 
     def options_file(self, index: int | None = None) -> bytes:
         """Return the bytes of the writer's file `.options`; empty if it had none.

@@ -45,6 +45,12 @@ class SetOptions:
     """The backend that gets the options; empty for a custom machine that the program gives."""
     changed: frozenset[str] = frozenset()
     """The options that are set to another value than their default."""
+    given: frozenset[str] = frozenset()
+    """The options that are set, to any value."""
+    declared: frozenset[str] = frozenset()
+    """All options that the backend has."""
+    forgotten: frozenset[str] = frozenset()
+    """The names in `[state_machine] forget_options`."""
 
 
 def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
@@ -148,7 +154,12 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
         field for field in noted_fields if not isinstance(table, Mapping) or field.name in table
     ]
     changed_names = [field.name for field in given_fields if not _has_default(options, field)]
-    return SetOptions(backend.name, frozenset(changed_names))
+    # An object of the options class does not tell which of its defaults were written out.
+    given_names = table if isinstance(table, Mapping) else changed_names
+    declared_names = [field.name for field in noted_fields]
+    return SetOptions(
+        backend.name, frozenset(changed_names), frozenset(given_names), frozenset(declared_names)
+    )
 
 
 def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:

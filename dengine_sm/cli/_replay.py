@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from dengine_sm._admin.missing_options import MissingOptions
 from dengine_sm._admin.replay import Replayed, replay_answers
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
@@ -39,8 +38,6 @@ def verify_replay(
         raise click.UsageError("--branch: expected a continuous backup")
 
     data.require_data()
-    if data.kind is Kind.DIRECTORY:
-        MissingOptions.of(data.path, source).warn()
 
     with progress_bar("replaying") as advance:
         where = target.config() if data.kind is Kind.LOG else data

@@ -20,11 +20,13 @@ from dengine_sm._backup import layout, rounds, takeover
 from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm._backup.merging import LEAST_SHIPMENTS
 from dengine_sm._backup.schedule import CHECK_S
+from dengine_sm._base.option_names import NotedOptions
 from dengine_sm.config import BackupSection, HistorySection
 from dengine_sm.errors import DEngineError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.carried_files import read_notes, write_notes
 from dengine_sm.node._state.data_directory import OPTIONS
+from dengine_sm.node._state.noted_options import options_in, write_options
 from dengine_sm.node._versions.replayed_answers import _SLOTS, ANSWERS
 
 may_answer = threading.Event()
@@ -234,24 +236,27 @@ async def test_a_handover_to_a_new_rule_is_not_refused_and_has_the_last_answer(m
     assert last in shipped
 
 
+def note_option(name):
+    write_options(Path("old"), NotedOptions("plugin", frozenset({name})))
+
+
 async def test_a_restore_puts_the_newest_names_of_options_back():
     async def restart_and_restore(name):
         backup.begin()
         await backup.steps(0)
         await asyncio.to_thread(restore, backup.target, Path(name))
-        return [path.read_bytes() for path in Path(name).glob(OPTIONS)]
+        return options_in(Path(name)).names
 
-    options = Path("old", OPTIONS)
     async with Backup(Path("old"), MemoryTarget()) as backup:
-        options.write_bytes(b"first")
+        note_option("first")
         await backup.ship(1)
-        assert await restart_and_restore("a") == [b"first"]
+        assert await restart_and_restore("a") == {"first"}
 
-        options.write_bytes(b"second")
-        assert await restart_and_restore("b") == [b"second"]
+        note_option("second")
+        assert await restart_and_restore("b") == {"second"}
 
-        options.unlink()
-        assert await restart_and_restore("c") == []
+        Path("old", OPTIONS).unlink()
+        assert await restart_and_restore("c") == set()
 
 
 @pytest.mark.slow
@@ -272,12 +277,12 @@ async def test_auto_restore_has_the_names_of_options_before_it_takes_over(monkey
 async def test_a_bumped_revision_keeps_the_names_of_options():
     target = DirectoryTarget(Path("backup"))
     async with Backup(Path("old"), target, clock=MemoryTarget().clock) as backup:
-        Path("old", OPTIONS).write_bytes(b"names")
+        note_option("database")
         await backup.ship(1)
 
     await cli_async("restore", "backup", "--target", "new", "--bump-revision", 100)
 
-    assert Path("new", OPTIONS).read_bytes() == b"names"
+    assert options_in(Path("new")).names == {"database"}
 
 
 def test_notes_wrap_around_their_file_and_a_slot_of_an_earlier_entry_is_left_out():
