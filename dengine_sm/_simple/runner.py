@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.shortage import free_reserve, raise_if_shortage
-from dengine_sm._base.source_lines import defined_at
 from dengine_sm._rejected import Rejected
 from dengine_sm._simple import sqlite
-from dengine_sm._simple.attributes import Outline, differences, outline_of, slots_of
+from dengine_sm._simple.attributes import slots_of
 from dengine_sm._simple.definition import violation
+from dengine_sm._simple.losses import Watch
 from dengine_sm._simple.lost_rejection import warn_of_lost_class
 from dengine_sm._simple.thread import MachineThread
 from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
@@ -38,10 +37,6 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 _BYTES = (bytes, bytearray, memoryview)
-_NOT_KEPT = (
-    "%s: the attribute %r differs after save and load%s, so a restart changes it. Write it in "
-    "save%s, and read it in load. If it is no state, begin its name with _, which is exempt"
-)
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
 
 
@@ -88,12 +83,7 @@ class Runner(ABC):
         """The entry at which `apply` has raised the thread's `failure`."""
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
-        self.saved: tuple[LogId, Outline] = LogId.ZERO, {}
-        """The last applied log id, and a summary of the machine's attributes, at the latest `save`.
-
-        A second machine that loads the snapshot is compared with the summary, to find attributes
-        that `save` or `load` has forgotten.
-        """
+        self._watch = Watch(None)
         self._not_state: set[str] = set()
         """The attributes that the author's object had before its start, which are not state."""
         self._slots = slots_of(cls)
@@ -115,9 +105,11 @@ class Runner(ABC):
             self.directory.mkdir(parents=True)
         self._initialize()
         self._adopt_connections()
+        self._watch = Watch(self.machine(), self._not_state)
 
     def discard_state(self) -> None:
         """Release the state, and delete its files."""
+        self._watch = Watch(None)
         try:
             self._release()
         finally:
@@ -237,6 +229,7 @@ class Runner(ABC):
     def save(self, path: Path) -> None:
         """Call the author's `save`, and check that it has written the file `path` and no other."""
         sqlite.checkpoint(self._connections().values())
+        self._watch.before_save(self.machine())
         try:
             with storage_errors(path, "save"):
                 self.machine().save(path)
@@ -252,28 +245,14 @@ class Runner(ABC):
             text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
             raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
 
-        self.saved = self.last, outline_of(self.machine(), self._root)
+        self._watch.after_save(self.machine(), self.last)
 
-    def differences_from(self, original: Runner) -> dict[str, str]:
-        """Return the attributes that differ between this loaded object and the one that was saved.
+    def losses(self, writer: Runner) -> list[str]:
+        """Describe the attributes that were lost in the snapshot which this runner has loaded.
 
-        `original` is the runner whose `save` wrote the snapshot that this runner has loaded. The
-        result is empty if its latest `save` was at another log entry than this runner has reached.
+        `writer` is the runner whose latest `save` wrote that snapshot.
         """
-        last, outline = original.saved
-        changes = differences(outline, self.machine()) if last == self.last else {}
-        return {name: changes[name] for name in changes if name not in self._not_state}
-
-    def report_differences(self, original: Runner) -> None:
-        """Warn of each attribute of the machine that has not survived `save` and `load`.
-
-        `original` is the runner whose `save` wrote the snapshot that this runner has loaded.
-        """
-        for name, change in self.differences_from(original).items():
-            place = defined_at(self.machine(), "save")
-            detail = f" ({change})" if change else ""
-            arguments = self.cls.__name__, name, detail, place
-            warn_once("dengine_sm.snapshots", _NOT_KEPT, *arguments, source=self.cls)
+        return self._watch.losses(self.machine(), writer._watch, self.last)
 
     def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
         """Call the author's `load` on a verified copy of a snapshot's file.

@@ -109,6 +109,11 @@ def _node_metrics(node: Node, is_ready: bool) -> Iterator[Metric]:
         "etcd_mvcc_db_total_size_in_bytes": ("Size of the stored state.", node.state_bytes()),
         "dengine_sm_free_bytes": ("Free disk space for the data directory.", statistics.free_bytes),
         "dengine_sm_snapshot_bytes": ("Size of the newest snapshot.", statistics.snapshot_bytes),
+        "dengine_sm_snapshot_discarded": (
+            "1 while the latest snapshot of a custom state machine was discarded, because it did "
+            "not load or lost an attribute.",
+            bool(status.snapshot_problem),
+        ),
         "dengine_sm_snapshot_timestamp_seconds": (
             "When the newest snapshot was taken.",
             statistics.snapshot_time,

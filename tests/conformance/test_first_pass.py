@@ -147,7 +147,7 @@ def test_a_clause_that_is_left_out_hides_no_other_mistake(first_pass):
 def test_what_breaks_no_clause_gets_a_warning(first_pass):
     warnings = {clause: what for clause, (what, _) in first_pass("Careless").warnings.items()}
 
-    assert warnings["SNAP-2"].startswith("self.last differs after save and load")
+    assert warnings["SNAP-2"].startswith("self.last has changed, but loads as")
     assert warnings["APPLY-5"].endswith("has another result if earlier commands were rejected")
     assert re.search(r"b'all' raises ZeroDivisionError: .*ordinary.py:\d+", warnings["READ-5"])
 

@@ -146,12 +146,12 @@ async def test_a_backend_passes_its_options_and_an_empty_directory(tmp_path):
 
 async def test_no_two_instances_share_a_container_of_the_class(tmp_path):
     def apply(self, command):
-        self.seen.append(command)
-        self.total = len(self.seen) + ("VERBS" in vars(self))
+        self._seen.append(command)
+        self.total = len(self._seen) + ("VERBS" in vars(self))
 
-    cls = type("Mine", (Plain,), {"seen": [], "VERBS": {"add"}, "apply": apply})
+    cls = type("Mine", (Plain,), {"_seen": [], "VERBS": {"add"}, "apply": apply})
 
-    assert (await totals(cls, tmp_path), cls.seen) == ([2, 2], [])
+    assert (await totals(cls, tmp_path), cls._seen) == ([2, 2], [])
 
 
 async def test_init_already_sees_the_copy_of_a_container(tmp_path):
@@ -235,12 +235,12 @@ def test_a_mistake_is_named(tmp_path, changes, message):
 
 
 async def test_a_load_that_does_nothing_is_noticed(tmp_path):
-    with pytest.raises(SnapshotError, match="load has no effect"):
+    with pytest.raises(SnapshotError, match=r"self\.total has changed, but loads as in the empty"):
         await totals(type("Forgetful", (Plain,), {"load": lambda *_: None}), tmp_path)
 
 
 @pytest.mark.parametrize("base", [Slotted, Based])
-async def test_an_attribute_that_a_snapshot_loses_is_named_once(tmp_path, caplog, base):
+async def test_an_attribute_that_a_snapshot_loses_is_named(tmp_path, base):
     class Forgetful(base):
         unchanged = 0
 
@@ -254,10 +254,11 @@ async def test_an_attribute_that_a_snapshot_loses_is_named_once(tmp_path, caplog
             self.limit, self.unchanged, self.late = 99, 0, "secret"
             return base.apply(self, command)
 
-    assert await totals(Forgetful, tmp_path) == [52, 104]
+    with pytest.raises(SnapshotError, match=r"test_plain.py:\d+.* with _") as raised:
+        await totals(Forgetful, tmp_path)
 
-    named = re.findall(r"the attribute '(\w+)' differs.*test_plain.py:\d+.* with _", caplog.text)
-    assert (sorted(named), "secret" in caplog.text) == (["late", "limit", "seen"], False)
+    named = re.findall(r"self\.(\w+) has changed", str(raised.value))
+    assert (sorted(named), "secret" in str(raised.value)) == (["late", "limit", "seen"], False)
 
 
 async def test_a_command_after_save_is_no_lost_attribute(tmp_path, caplog):

@@ -163,6 +163,7 @@ async def test_an_attribute_may_have_any_name(tmp_path, define):
 
         def load(self, path):
             self.start, self.is_running, self.len, self.directory = json.loads(path.read_text())
+            self.last_applied = self.close = self.len
 
     assert await live_through(Range, tmp_path, b"a", b"b") == [5, True, 7, 7]
 

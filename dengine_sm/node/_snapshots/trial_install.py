@@ -1,9 +1,9 @@
 """Installs a snapshot in a scratch directory, to see that the machine can read what it wrote.
 
 No trial is possible if there is no room, if the state is outside its directory, or if the machine
-was given as an instance. The node then only warns, and purges as usual. If starting the trial's
-machine has emptied the state in use (START-2), the node rebuilds that state, and makes no further
-trial.
+was given as an instance. The node then only warns, and purges as usual, unless the previous trial
+has failed. If starting the trial's machine has emptied the state in use (START-2), the node
+rebuilds that state, and makes no further trial.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ import os
 import shutil
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 from dengine_sm._base.shortage import is_shortage, raise_if_shortage
+from dengine_sm._base.source_lines import defined_at
 from dengine_sm._base.threads import in_thread
 from dengine_sm._capabilities import is_reproducible, length_of
 from dengine_sm._loader.source import (
@@ -28,10 +28,12 @@ from dengine_sm._loader.source import (
     snapshot_into,
 )
 from dengine_sm._simple.adapter import Adapter, loads_verified_copy
+from dengine_sm._simple.boundary import authors_object
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import CorruptionError, SnapshotError
 from dengine_sm.files import is_full_disk, make_directory
 from dengine_sm.node._state.machine_manager import OVERWRITTEN, MachineManager
+from dengine_sm.node._state.watches import losses_of, watch_empty
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20
@@ -76,6 +78,8 @@ class Trials:
         share their data, as on a database server.
         """
         self._not_checked = ""
+        self.problem = ""
+        """Why the latest trial has failed; empty if it has passed, or if there was none."""
 
     async def check(self, snapshot: PublishedSnapshot, directory: Path, length: int | None) -> bool:
         """Verify a snapshot, and install it in a second machine under `directory` as a test.
@@ -83,7 +87,8 @@ class Trials:
         If that test is not possible, warn once and return False.
 
         Raises:
-            SnapshotError: the snapshot is damaged, or does not install.
+            SnapshotError: the snapshot is damaged or does not install, or it cannot be tested
+                after the previous one has failed.
         """
         try:
             if self._is_separate is False:
@@ -93,6 +98,10 @@ class Trials:
                 self._source, snapshot, directory, start, length, self._manager.machine
             )
         except NotCheckedError as exc:
+            if self.problem:
+                # The log has grown since, so the lack of room may come from that very failure.
+                text = f"the snapshot cannot be tested, because {exc}, and the last test has failed"
+                raise SnapshotError(f"{text}: {self.problem}", path=snapshot.directory) from exc
             if str(exc) != self._not_checked:
                 self._not_checked = str(exc)
                 text = "the node could not check that the snapshots of %r install, because %s"
@@ -103,8 +112,10 @@ class Trials:
             await in_thread(snapshot.verify)
             text = "%s. It is discarded, and the log grows until the code is fixed"
             logger.error(text, exc, exc_info=exc.__cause__)
+            self.problem = str(exc)
             raise
 
+        self.problem = ""
         return True
 
     async def _start_and_compare(self, machine: StateMachine) -> None:
@@ -164,6 +175,7 @@ async def try_install(
     try:
         machine = await _start_empty(source, snapshot, directory / "state", start)
         try:
+            await watch_empty(source, machine)
             await _install(machine, snapshot, directory, length, writer)
         except Exception as exc:
             if is_full_disk(exc) or is_shortage(exc):
@@ -229,8 +241,8 @@ async def _install(
     await install_into(machine, metadata, copy)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
-    if isinstance(machine, Adapter) and isinstance(writer, Adapter):
-        await machine.runner.thread.run(partial(machine.runner.report_differences, writer.runner))
+    if writer is not None and (losses := await losses_of(machine, writer)):
+        raise SnapshotError(_loss_text(machine, losses))
 
     # Only a state that is still empty proves a fault: `len()` may be an estimate, and equal states
     # may give different snapshots.
@@ -253,6 +265,15 @@ async def _install(
                 "after load, save writes the empty state: load has no effect on it. Or the saved "
                 "state was empty too, but gave other bytes than a new one"
             )
+
+
+def _loss_text(machine: StateMachine, losses: list[str]) -> str:
+    method = "save" if isinstance(machine, Adapter) else "generate_snapshot_data"
+    return (
+        f"{'; '.join(losses)}. Write it in {method}{defined_at(authors_object(machine), method)}, "
+        "and read it back as it was; keep reading the earlier snapshots too. If it is no state, "
+        "such as a cache, begin its name with _"
+    )
 
 
 async def _when_empty(machine: Adapter, directory: Path) -> bytes | None:

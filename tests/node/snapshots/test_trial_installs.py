@@ -209,6 +209,14 @@ async def test_a_difference_that_proves_no_fault_passes(
     await try_install(source_of(reader), snapshot, tmp_path / "trial")
 
 
+async def test_a_load_without_effect_is_noticed_without_public_attributes(snapshot_of, tmp_path):
+    snapshot = await snapshot_of(Sum, b"add 1")
+    source = source_of(type("Forgetful", (Sum,), {"load": lambda *_: None}))
+
+    with pytest.raises(SnapshotError, match="load has no effect"):
+        await try_install(source, snapshot, tmp_path / "trial")
+
+
 async def test_a_machine_cannot_change_the_snapshot_that_it_loads(snapshot_of, tmp_path):
     def load(_, path):
         state = json.loads(path.read_text())
@@ -223,24 +231,6 @@ async def test_a_machine_cannot_change_the_snapshot_that_it_loads(snapshot_of, t
 
 
 # In a running node
-
-
-async def test_an_attribute_that_a_snapshot_loses_is_named(start, caplog):
-    class Counting(Sum):
-        def __init__(self, directory):
-            super().__init__(directory)
-            self.commands = 0
-
-        def apply(self, command):
-            if command == b"add 7":  # which the loader's trial does not send
-                self.commands += 1
-            return super().apply(command)
-
-    node = await start("a", Counting, is_shared=False)
-
-    await add_snapshots(node, command=b"add 7")
-
-    assert "the attribute 'commands' differs after save and load" in caplog.text
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

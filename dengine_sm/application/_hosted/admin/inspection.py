@@ -89,6 +89,7 @@ class Inspection:
             "history": {"position": log.oldest.index, "since": since},
             "failure": None,
             "replay_difference": None,
+            "snapshot_problem": None,
             "plugins": None,
             "backup": None,
             "shared_log": log.describe(key_bytes),

@@ -1,0 +1,57 @@
+"""Watches the attributes of a custom machine, so that a trial install notices a lost one.
+
+`_simple/losses.py` has the rule. The `Runner` of a four-method machine keeps its own watch, and
+this module keeps one for a machine with the whole contract, if its state is in memory. A machine
+whose state survives a restart has no watch: its attributes are buffers and handles as often as
+state, and it usually starts with stored data, so that its empty state is unknown.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+from functools import partial
+
+from dengine_sm._base.threads import in_thread
+from dengine_sm._loader.source import MachineSource
+from dengine_sm._simple.adapter import Adapter
+from dengine_sm._simple.losses import Watch
+from dengine_sm._traits import traits_of
+from dengine_sm.contract import LogId, StateMachine, Survives
+
+_WATCHES: dict[int, Watch] = {}
+"""The watch of each machine by `id(machine)`, because a machine need not be hashable."""
+
+
+async def watch_empty(source: MachineSource, machine: StateMachine) -> None:
+    """Begin to watch a machine that has just started with the empty state."""
+    if isinstance(machine, Adapter) or not traits_of(machine).is_versioned_by_node:
+        return
+
+    if source.survives is Survives.NOTHING and not source.is_one_instance:
+        with suppress(TypeError):  # a class with slots may allow no weak reference
+            weakref.finalize(machine, _WATCHES.pop, id(machine), None).atexit = False
+            _WATCHES[id(machine)] = await in_thread(Watch, machine)
+
+
+async def before_pin(machine: StateMachine) -> None:
+    """Tell a machine's watch that the machine is about to pin its state for a snapshot."""
+    if watch := _WATCHES.get(id(machine)):
+        await in_thread(watch.before_save, machine)
+
+
+async def after_pin(machine: StateMachine, last_included: LogId) -> None:
+    """Tell a machine's watch that the machine has pinned its state, and has applied no more."""
+    if watch := _WATCHES.get(id(machine)):
+        await in_thread(watch.after_save, machine, last_included)
+
+
+async def losses_of(machine: StateMachine, writer: StateMachine) -> list[str]:
+    """Describe the attributes that `machine` lacks after it has installed `writer`'s snapshot."""
+    if isinstance(machine, Adapter) and isinstance(writer, Adapter):
+        return await machine.runner.thread.run(partial(machine.runner.losses, writer.runner))
+
+    if id(machine) not in _WATCHES or id(writer) not in _WATCHES:
+        return []
+    watch = _WATCHES[id(machine)]
+    return await in_thread(watch.losses, machine, _WATCHES[id(writer)], machine.last_applied())
