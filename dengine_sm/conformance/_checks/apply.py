@@ -8,6 +8,7 @@ from dengine_sm.conformance._checks import hostile_commands, size_checks, small_
 from dengine_sm.conformance._engine import operations, past
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults.full_disk import OWN_TEST, SIZES, FullDiskOutcome, fill_disk
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._harness.skips import not_injected
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import log_to_observe, matching_ends, observe
@@ -81,7 +82,8 @@ class ApplyChecks:
                     last_after, state_after = failure.after
                     case.expect("last_applied()", last, last_after or last)
                     for name, value in state_after.items():
-                        case.expect_agreement(name, state[name], value)
+                        sides = Sides("before the failed chunk", "after it")
+                        case.expect_agreement(name, state[name], value, sides)
 
         if not has_failed:
             not_injected("apply_chunk() does not fail when no file can grow", OWN_TEST)
@@ -173,7 +175,8 @@ class ApplyChecks:
                 case.expect("last_applied()", entry.index, driver.last_applied().index)
                 if is_still and (not entry.data or result.outcome is Outcome.REJECTED):
                     what = f"state after {'a rejected' if entry.data else 'an empty'} entry"
-                    case.expect_same(what, before, driver.state())
+                    sides = Sides("before the entry", "after it")
+                    case.expect_same(what, before, driver.state(), sides)
 
                 previous_times = times
 

@@ -20,6 +20,7 @@ from unittest import mock
 
 from dengine_sm._base.threads import awaited
 from dengine_sm._simple.adapter import Adapter
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver, Reads
@@ -201,11 +202,12 @@ def overtake(
     driver.note("apply_snapshot_from_file(in another machine)")
     other.install(metadata, directory)
     what = "under heavy writing" if is_heavy else "that a later chunk has overtaken"
-    case.expect_same(f"a snapshot {what}", before, other.state(reads), has_reference=True)
+    case.expect_same(f"a snapshot {what}", before, other.state(reads), sides=None)
     if not (case.findings or is_heavy):
         # The results may show a part of the state that no read shows.
         what = "a result of a chunk, applied again to the snapshot that it has overtaken"
-        case.expect_same_results(what, chunks[0], results, other.apply(chunks[0]))
+        sides = Sides("the machine that took the snapshot", "a machine that installed it")
+        case.expect_same_results(what, chunks[0], results, other.apply(chunks[0]), sides)
 
     blame_the_snapshot(case, metadata.last_included.index, reads)
     case.close(other)

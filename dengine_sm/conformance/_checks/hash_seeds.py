@@ -12,6 +12,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Reads
 from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
@@ -52,11 +53,14 @@ def expect_same_elsewhere(
     driver = case.open()
     process = case.trial.spawn(replay, case.trial.directory(), chunks, reads, hash_seed=hash_seed)
     where = "in a process with another hash seed"
+    sides = Sides("the kit's process", "a process with another hash seed and time zone")
     case.history.insert(0, "(the other process orders sets differently, and has another time zone)")
     for chunk, (results, last, state) in zip(chunks, process, strict=True):
-        case.expect_same_results(f"result of an entry {where}", chunk, driver.apply(chunk), results)
-        case.expect_same(f"the state {where}", driver.state(reads), state)
-        case.expect_agreement(f"last_applied() {where}", driver.last_applied(), last)
+        case.expect_same_results(
+            f"result of an entry {where}", chunk, driver.apply(chunk), results, sides
+        )
+        case.expect_same(f"the state {where}", driver.state(reads), state, sides)
+        case.expect_agreement(f"last_applied() {where}", driver.last_applied(), last, sides)
 
 
 def replay(

@@ -20,6 +20,7 @@ from dengine_sm.conformance._commands.mutations import (
     with_odd_texts,
 )
 from dengine_sm.conformance._commands.times import DAY_MS
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.example_commands import at_once
@@ -111,7 +112,8 @@ def _attack(original: bytes, mutants: deque[bytes], case: Case, replicas: Replic
             break
 
         if is_still:
-            case.expect_same("state after a rejected entry", before, state)
+            sides = Sides("before the entry", "after it")
+            case.expect_same("state after a rejected entry", before, state, sides)
     else:
         # The original command is the most likely to reveal what its rejected mutants have left.
         following.insert(0, original)
@@ -140,11 +142,12 @@ def attack_within_chunks(trial: Trial) -> None:
     def run(case: Case) -> None:
         whole = case.open()
         single = case.open(name="a machine that gets single entries")
+        sides = Sides("a machine that gets single entries", "a machine that gets whole chunks")
         for chunk in case.chunks:
             due = [result for entry in chunk for result in single.apply([entry])]
             observed = whole.apply(chunk)
-            case.expect_agreement("results of a chunk with hostile commands", due, observed)
-            case.expect_same("the state after that chunk", single.state(), whole.state())
+            case.expect_agreement("results of a chunk with hostile commands", due, observed, sides)
+            case.expect_same("the state after that chunk", single.state(), whole.state(), sides)
             if case.findings:
                 break
 

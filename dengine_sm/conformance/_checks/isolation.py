@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._identity import IDENTITY_FILE
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.trial import Trial
@@ -64,7 +65,8 @@ def _beside_machines(case: Case, directory: Path, *others: Path) -> None:
         case.history.append(f"reading {what}")
         state = _look(driver)
         if not case.findings:
-            case.expect_same(what, expected, state)
+            sides = Sides("before", "after the calls of the other machines")
+            case.expect_same(what, expected, state, sides)
 
     for number, other in enumerate(others, 1):
         driver = case.open(other, name=f"neighbour {number}")

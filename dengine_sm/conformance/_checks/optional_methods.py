@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.observers import observe
@@ -69,7 +70,8 @@ def _expect_identical(case: Case, how: str, saved: Driver, own: Snapshot, other:
     expected, observed = (metadata.checksum.hex() for metadata, _ in (own, other))
     if expected != observed:
         case.history += differences(case.trial, saved, own, other)
-        case.expect_agreement(f"checksum of a snapshot {how}", expected, observed)
+        sides = Sides("the first snapshot", f"the snapshot {how}")
+        case.expect_agreement(f"checksum of a snapshot {how}", expected, observed, sides)
 
 
 def _snapshot(
@@ -142,7 +144,8 @@ def several_keys(trial: Trial) -> None:
                 driver.apply(chunk)
             states.append([*map(driver.machine.get, keys)])
             values = [*read(driver.machine, "get_many", keys)]
-            case.expect_agreement("get_many(), compared with get()", states[-1], values)
+            sides = Sides("get()", "get_many()")
+            case.expect_agreement("get_many(), compared with get()", states[-1], values, sides)
 
         for observation in observe(case, {"get_many()": lambda machine: [*machine.get_many(keys)]}):
             if observation.error or observation.value not in states:

@@ -13,7 +13,7 @@ from dengine_sm.conformance._commands.mutations import (
     with_odd_texts,
 )
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
-from dengine_sm.conformance._harness.findings import describe_error, shown
+from dengine_sm.conformance._harness.findings import Sides, describe_error, shown
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.large_states import keys_in
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
@@ -24,12 +24,15 @@ def change_nothing(case: Case) -> None:
     """Compare a machine that gets queries before each chunk with one that gets them at the end."""
     asked = case.open()
     quiet = case.open(name="a machine that gets no queries")
+    sides = Sides("a machine that gets no queries", "a machine that gets them")
     for chunk in case.chunks:
         case.history.append("handle_query(each query)")
         asked.state()
-        case.expect_agreement("results after queries", quiet.apply(chunk), asked.apply(chunk))
+        case.expect_agreement(
+            "results after queries", quiet.apply(chunk), asked.apply(chunk), sides
+        )
     case.history.append("handle_query(each query)")
-    case.expect_same("the state after queries", quiet.state(), asked.state())
+    case.expect_same("the state after queries", quiet.state(), asked.state(), sides)
 
 
 def warn_of_clocks(trial: Trial) -> None:
@@ -81,7 +84,8 @@ def attack(trial: Trial, kind: str) -> None:
             if not (isinstance(answer, bytes | type) or (kind == "key" and answer is None)):
                 case.expect(f"a hostile {kind}", "an answer, or QueryError", answer)
 
-            case.expect_same(f"the state after a hostile {kind}", before, driver.state())
+            sides = Sides(f"before the {kind}", "after it")
+            case.expect_same(f"the state after a hostile {kind}", before, driver.state(), sides)
             if case.findings:
                 return
 

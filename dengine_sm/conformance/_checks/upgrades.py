@@ -23,7 +23,7 @@ from dengine_sm._base.format_names import as_declared
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
-from dengine_sm.conformance._harness.findings import Finding, differ, shown
+from dengine_sm.conformance._harness.findings import Finding, Sides, differ, shown
 from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.example_commands import at_once
@@ -117,8 +117,9 @@ def _go_on(case: Case, upgraded: Driver, last: Entry) -> None:
     reloaded = case.open(name="after the next snapshot")
     reloaded.install(*case.snapshot(upgraded))
     later = _later(case.trial)
-    both = (_answers(case.trial, driver, last, later) for driver in (upgraded, reloaded))
-    case.expect_same("an upgraded state after a reload", *both)
+    one, other = (_answers(case.trial, driver, last, later) for driver in (upgraded, reloaded))
+    sides = Sides("the upgraded machine", "a machine that installed its snapshot")
+    case.expect_same("an upgraded state after a reload", one, other, sides)
 
 
 def _later(trial: Trial) -> list[bytes]:
@@ -356,14 +357,17 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
     replayed_results = replayed.apply(log)
     if _has_same_commands(trial, format):
         what = f"result of an entry, although same_commands_as lists {format!r}"
-        case.expect_same_results(what, log, *map(_without_reasons, (results, replayed_results)))
+        outcomes = _without_reasons(results)
+        sides = Sides(f"the code of {format!r}", "the new code")
+        case.expect_same_results(what, log, outcomes, _without_reasons(replayed_results), sides)
         # An upgrade with `same_commands_as` logs no change of version, so different hosts may see
         # either format in the same entry. The results must be equal with the new format too.
         current_format = getattr(trial.unstarted, "snapshot_format", "")
         as_current = case.open(name=f"with Entry.format {current_format!r}").apply(
             _logged(case, current_format)
         )
-        case.expect_same_results(what, log, *map(_without_reasons, (results, as_current)))
+        sides = Sides(sides.first, f"the new code, with Entry.format {current_format!r}")
+        case.expect_same_results(what, log, outcomes, _without_reasons(as_current), sides)
 
     new = {_REPLAYED: _answers(trial, replayed, last, later)}
     case.history = [*history]
@@ -391,7 +395,8 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             if old_answers[name] == new[_INSTALLED].get(name)
         }
         case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
-        case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED])
+        sides = Sides(f"the code of {format!r}", "the new code, after its replay")
+        case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED], sides)
 
     return [_Sample(history, later[:-1], old_answers, new)]
 

@@ -15,6 +15,7 @@ from random import Random
 from typing import Any
 
 from dengine_sm._base.platform import open_paths
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in
 from dengine_sm.conformance._subject.subject import Subject, key_reads
@@ -105,7 +106,8 @@ def damage_files(trial: Trial) -> None:
                 if (due := states.get(last or LogId.ZERO)) is None:
                     case.expect(f"last_applied() of {what}", "the end of a chunk", str(last))
                 elif last:
-                    case.expect_same(what, {name: due[name] for name in state}, state)
+                    sides = Sides("the intact state", "the damaged copy")
+                    case.expect_same(what, {name: due[name] for name in state}, state, sides)
 
 
 def break_descriptors(directory: Path, inherited: set[int]) -> None:

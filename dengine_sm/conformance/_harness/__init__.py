@@ -8,6 +8,7 @@ shrinking.py    removes steps from a failing history
 history.py      seeded histories of named steps, such as kills, for the checks with real nodes
 overlap.py      runs one call in the middle of another
 fork_server.py  processes that a check can kill
+same_modules.py makes those processes import the same code as the kit's own
 own_starts.py   keeps a slow start of the kit's own processes from counting against the plugin
 watchdog.py     tells a plugin that hangs from one that is slow
 """

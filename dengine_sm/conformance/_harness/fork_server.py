@@ -27,6 +27,7 @@ from typing import Any, NoReturn
 from dengine_sm._base.platform import open_paths
 from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.own_starts import StartError, own_start, wait_readable
+from dengine_sm.conformance._harness.same_modules import SameModules
 from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
 
 _TIMEOUT_S = 60.0
@@ -190,6 +191,7 @@ class ForkServer:
 
         # If the server has died, `start` reports that.
         with Connection(os.dup(self._control.fileno())) as connection, suppress(ConnectionError):
+            connection.send(SameModules.of_this_process())
             connection.send(load)
 
     def start(self, function: Callable[..., Iterator[Any]], *args: Any) -> Process:
@@ -259,6 +261,7 @@ def serve(fd: int, modules: Sequence[str]) -> NoReturn:
     """Load the subject, and fork for each connection until the kit closes the socket."""
     control = socket.socket(fileno=fd)
     with Connection(os.dup(fd)) as connection:
+        connection.recv().install()
         load = connection.recv()
     for module in modules:
         importlib.import_module(module)

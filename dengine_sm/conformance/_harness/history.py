@@ -12,7 +12,7 @@ from random import Random
 
 import attrs
 
-from dengine_sm.conformance._harness.findings import Finding, shown, shown_apart
+from dengine_sm.conformance._harness.findings import DifferenceError, Finding, shown, shown_apart
 from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shrunk
 from dengine_sm.storage._model import MismatchError
@@ -73,5 +73,6 @@ def _attempt(live: Live, history: Sequence[Step]) -> list[Finding]:
         if isinstance(error, MismatchError):
             what = shown(error.args[0])
             expected, observed = shown_apart(*error.args[1:])
-        return [Finding(what, expected, observed, tuple(lines), error=name)]
+        sides = error.sides if isinstance(error, DifferenceError) else None
+        return [Finding(what, expected, observed, tuple(lines), sides, error=name)]
     return []

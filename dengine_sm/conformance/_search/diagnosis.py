@@ -21,7 +21,7 @@ from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._checks.determinism import expect_log_alone
 from dengine_sm.conformance._checks.snapshot import has_its_checksum
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
-from dengine_sm.conformance._harness.findings import Finding, Steps, differ, shown
+from dengine_sm.conformance._harness.findings import Finding, Sides, Steps, differ, shown
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._search.histories import History
 from dengine_sm.conformance._subject import divergence
@@ -127,7 +127,10 @@ class Diagnosis:
         now = bystander.state(self._reads)
         if not differ(now, self._state):
             trial.clause = "START-2"
-            case.expect_same("another instance gets no command, but shares the state", empty, now)
+            sides = Sides("before the commands of the first instance", "after them")
+            case.expect_same(
+                "another instance gets no command, but shares the state", empty, now, sides
+            )
 
     def _one_by_one(self) -> list[EntryBlock]:
         """Return the log in chunks of one entry each.
@@ -141,7 +144,10 @@ class Diagnosis:
 
     def _read_again(self, case: Case, driver: Driver, state: dict[str, Any]) -> None:
         case.history.append(f"twice: {self._names(driver)}")
-        case.expect_same("a second read gives another answer", state, driver.state(self._reads))
+        sides = Sides("the first read", "the second read")
+        case.expect_same(
+            "a second read gives another answer", state, driver.state(self._reads), sides
+        )
         case.history.pop()
 
     def _names(self, driver: Driver) -> str:
@@ -162,14 +168,17 @@ class Diagnosis:
         driver = case.open()
         results = driver.apply_all(self._one_by_one())
         where = "in a second instance"
-        case.expect_same_results(f"result of an entry {where}", self.log, self.results, results)
+        sides = Sides("the first instance", "the second instance", had_same_calls=True)
+        case.expect_same_results(
+            f"result of an entry {where}", self.log, self.results, results, sides
+        )
         state = driver.state(self._reads)
         if not case.findings:
             self._trial.clause = self._clause_of_reads
             self._read_again(case, driver, state)
         if not case.findings:
             self._trial.clause = "DET-1"
-            case.expect_same(f"the state {where}", self._state, state)
+            case.expect_same(f"the state {where}", self._state, state, sides)
 
     def with_reads(self, case: Case) -> None:
         """Test that neither reads between the entries nor rejected commands change the state."""
@@ -184,8 +193,11 @@ class Diagnosis:
             self.states.append(driver.state(self._reads) if entry.index >= unread else {})
 
         what = "an earlier read changes"
-        case.expect_same_results(f"{what} the result of an entry", self.log, self.results, results)
-        case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads))
+        sides = Sides("an instance without earlier reads", "an instance with them")
+        case.expect_same_results(
+            f"{what} the result of an entry", self.log, self.results, results, sides
+        )
+        case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads), sides)
 
         for position in () if case.findings or driver.has_deadlines else self.still_rejections():
             if self.states[position] and differ(*self.states[position : position + 2]):
@@ -194,7 +206,8 @@ class Diagnosis:
                 case.note_log([self.log[: position + 1]])
                 case.history.append(f"  which is rejected: {reason_of(results[position])}")
                 what = "a rejected command changes the state"
-                case.expect_same(what, *self.states[position : position + 2], has_reference=True)
+                before, after = self.states[position : position + 2]
+                case.expect_same(what, before, after, sides=None)
                 return
 
     def still_rejections(self) -> list[int]:
@@ -232,8 +245,11 @@ class Diagnosis:
             return
 
         where = "as single entries and in chunks"
-        case.expect_same_results(f"result of an entry, {where}", self.log, self.results, results)
-        case.expect_same(f"the state, {where}", self._state, driver.state(self._reads))
+        sides = Sides("an instance that gets single entries", "an instance that gets chunks")
+        case.expect_same_results(
+            f"result of an entry, {where}", self.log, self.results, results, sides
+        )
+        case.expect_same(f"the state, {where}", self._state, driver.state(self._reads), sides)
         if self.log and not case.findings:
             self._trial.clause = "APPLY-2"
             case.expect("last_applied()", self.log[-1].log_id, driver.last_applied())

@@ -20,7 +20,7 @@ import attrs
 
 from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
-from dengine_sm.conformance._harness.findings import Finding, differ, shown_apart
+from dengine_sm.conformance._harness.findings import Finding, Sides, differ, shown_apart
 from dengine_sm.conformance._harness.fork_server import described
 from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
 from dengine_sm.conformance._subject.driver import NO_READS, Driver, Reads
@@ -42,6 +42,7 @@ _GET = re.compile(r"\w+\.get\(")
 _MOST_FINDINGS = 10
 _LONG_GAP = 400
 _YEAR_MS = 365 * 24 * 3600 * 1000
+_BESIDE_THE_ORACLE = Sides("an undisturbed instance", "the instance with the history below")
 
 
 class Case:
@@ -294,24 +295,26 @@ class Case:
         if expected != observed:
             self.add(what, *shown_apart(expected, observed))
 
-    def expect_agreement(self, what: str, one: Any, other: Any) -> None:
+    def expect_agreement(self, what: str, one: Any, other: Any, sides: Sides) -> None:
         """Note a finding if two answers of the plugin differ; either may be the wrong one."""
         if one != other:
-            self.add(what, *shown_apart(one, other), has_reference=False)
+            self.add(what, *shown_apart(one, other), sides=sides)
 
     def expect_same(
         self,
         what: str,
         due: Mapping[str, Any],
         state: Mapping[str, Any],
-        *,
-        has_reference: bool = False,
+        sides: Sides | None,
     ) -> None:
-        """Note a finding for the first read whose answer differs between two states."""
+        """Note a finding for the first read whose answer differs between two states.
+
+        `sides` is None if `due` is known to be right.
+        """
         for name in due:
             if differ(due[name], state[name]):
                 shown = self._shown_read(name, due, state)
-                self.add(what, *shown, has_reference=has_reference, read=name)
+                self.add(what, *shown, sides=sides, read=name)
                 return
 
     def _shown_read(self, name: str, *states: Mapping[str, Any]) -> tuple[str, str]:
@@ -329,13 +332,14 @@ class Case:
         entries: Sequence[Entry],
         one: Sequence[ApplyResult],
         other: Sequence[ApplyResult],
+        sides: Sides,
     ) -> None:
         """Note a finding for the first entry whose result differs between two runs."""
         for position, pair in enumerate(zip(one, other, strict=True)):
             if pair[0] != pair[1]:
                 command = self.describe(entries[position].data)
                 first, second = (f"{command}: {text}" for text in shown_apart(*map(_words, pair)))
-                self.add(what, first, second, has_reference=False)
+                self.add(what, first, second, sides=sides)
                 return
 
     def apply(self, driver: Driver, *chunks: Sequence[Entry]) -> None:
@@ -348,8 +352,10 @@ class Case:
         for entry, result in zip(entries, results, strict=False):
             outcome, value = self.due.result(entry.index)
             expected = ApplyResult(entry.index, outcome, value)
-            compare = self.expect if self._reference else self.expect_agreement
-            compare("result of an entry", expected, result)
+            if self._reference:
+                self.expect("result of an entry", expected, result)
+            else:
+                self.expect_agreement("result of an entry", expected, result, _BESIDE_THE_ORACLE)
 
     def expect_state(self, what: str, driver: Driver, last: LogId | None = None) -> None:
         """Compare a machine's state with the state that is expected at its `last_applied()`.
@@ -382,7 +388,8 @@ class Case:
             expected, observed = self._shown_read(wrong[0], due, state)
             is_modelled = bool(self._reference) and not wrong[0].startswith("handle_query(")
             what = f"{what}, compared at its last_applied()"
-            self.add(what, expected, observed, has_reference=is_modelled, read=wrong[0])
+            sides = None if is_modelled else _BESIDE_THE_ORACLE
+            self.add(what, expected, observed, sides=sides, read=wrong[0])
 
     def id_at(self, index: int) -> LogId | None:
         """Return the id of an entry; None if the log has no such index."""

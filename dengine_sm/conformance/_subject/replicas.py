@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.objects import changed, objects_of, shown_changes
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
+_STEADY = "the replica that kept running"
 _RESTARTED = "a replica that restarted"
 _INSTALLED = "a replica that installed a snapshot"
 _CLAUSES = {_RESTARTED: "CRASH-2", _INSTALLED: "SNAP-2"}
@@ -77,7 +79,7 @@ class Replicas:
                 other.note_chunk(chunk)
                 raise
             what = f"result of an entry on {name}"
-            self._case.expect_same_results(what, chunk, results, observed)
+            self._case.expect_same_results(what, chunk, results, observed, Sides(_STEADY, name))
 
         self._last = chunk[-1]
         return results
@@ -114,7 +116,9 @@ class Replicas:
         for name, other in self._each():
             last = self._last.log_id if self._last.index else LogId.ZERO
             self._case.expect(f"last_applied() of {name}", last, other.last_applied())
-            self._case.expect_same(f"the state of {name}", due, self.state(other))
+            self._case.expect_same(
+                f"the state of {name}", due, self.state(other), Sides(_STEADY, name)
+            )
 
     def renew(self) -> None:
         """Reload the replicas, and compare them with `steady`, the machine that keeps running.
@@ -154,14 +158,10 @@ class Replicas:
 
 
 def lost_attributes(saved: Driver, loaded: Driver) -> str:
-    """Describe up to three attributes that differ between a machine and one that loaded its state.
+    """Describe up to three attributes that were lost between a machine and one that loaded it.
 
-    A node would warn of the same attributes. The text is empty if none differs. The machines must
-    be written with `save` and `load`, as a `SimpleStateMachine` is.
+    A node would discard that snapshot. The text is empty if none was lost. The machines must be
+    written with `save` and `load`, as a `SimpleStateMachine` is.
     """
     runner = loaded.machine.runner
-    names = runner.thread.call(lambda: runner.differences_from(saved.machine.runner))
-    return ", ".join(
-        f"self.{name} differs after save and load{change and f' ({change})'}"
-        for name, change in [*names.items()][:3]
-    )
+    return "; ".join(runner.thread.call(lambda: runner.losses(saved.machine.runner))[:3])

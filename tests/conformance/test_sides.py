@@ -1,0 +1,62 @@
+"""Where two replicas differ, a failure names both, and says whether only a clock explains it."""
+
+from itertools import count
+
+import pytest
+
+from dengine_sm import Entry, SimpleStateMachine, Survives
+from dengine_sm.conformance import Workload
+from dengine_sm.conformance._harness.findings import CLAUSES, failure_text
+from dengine_sm.conformance._search.diagnosis import Diagnosis
+from dengine_sm.conformance._search.histories import History
+from dengine_sm.conformance._subject.subject import Subject
+from dengine_sm.conformance._subject.trial import Trial
+
+TICKS = count()
+
+
+class Forgetful(SimpleStateMachine):
+    total = 0
+
+    def apply(self, command):
+        self.total += 1
+
+    def query(self, query):
+        return b"%d" % self.total
+
+    def save(self, path):
+        path.touch()
+
+    def load(self, path):
+        pass
+
+
+class HasAHiddenClock(Forgetful):
+    def apply(self, command):
+        return b"%d" % next(TICKS)
+
+
+@pytest.mark.parametrize(
+    ("machine", "first", "second", "cause"),
+    [
+        (HasAHiddenClock, "the first instance", "the second instance", "only a clock"),
+        (
+            Forgetful,
+            "the replica that kept running",
+            "a replica that installed a snapshot",
+            "not only a clock",
+        ),
+    ],
+)
+def test_both_sides_and_the_cause_are_named(tmp_path, machine, first, second, cause):
+    workload = Workload("sum", [b"1"], queries=[b"total"])
+    trial = Trial(Subject(machine, Survives.NOTHING, workload), "quick", tmp_path)
+    diagnosis = Diagnosis(trial, History([Entry(1, 1, 1, 1, b"1"), None]), CLAUSES)
+
+    _, finding = diagnosis.run([Diagnosis.plain_run, Diagnosis.repeated, Diagnosis.with_reloads])
+
+    lines = [line.strip() for line in failure_text("DET-1", [finding], "").splitlines()]
+    assert lines[3:7] == [f"{first}:", finding.expected, f"{second}:", finding.observed]
+    assert lines[7].startswith(f"cause     {cause}")
+    report = finding.as_json()
+    assert (report["has_reference"], report["sides"]["second"]) == (False, second)
