@@ -19,6 +19,9 @@ def node_of(machine, path, **server):
     return NodeBuilder(config).state_machine(machine).build()
 
 
+FORM = "application/x-www-form-urlencoded"
+
+
 @pytest.fixture
 async def node(tmp_path):
     async with node_of(Sum, tmp_path) as node:
@@ -66,11 +69,22 @@ async def test_a_retry_in_a_session_commits_once_also_after_a_restart(node, serv
     assert await post(server, "/query", b"total") == (200, b"10")
 
 
+@pytest.mark.parametrize("kind", ["application/json", "text/plain; charset=utf-8", FORM, ""])
+async def test_a_body_may_have_any_content_type(server, kind):
+    headers = {"content-type": kind}
+
+    assert await post(server, "/command", b"add 5", **headers) == (200, b"5")
+    assert await post(server, "/query", b"total", **headers) == (200, b"5")
+    assert (await post(server, "/session", **headers))[0] == 200
+
+
 async def test_a_refused_request_commits_nothing(node, server):
     before = node.last_applied
     for path, changes, expected in [
         ("/command", {"method": "GET"}, 405),
-        ("/command", {"content-type": "text/plain"}, 415),
+        ("/command", {"content-type": FORM, "origin": "http://example.com"}, 403),
+        ("/command", {"content-type": "text/plain", "origin": "null"}, 403),
+        ("/command", {"content-type": FORM, "sec-fetch-site": "same-site"}, 403),
         ("/command", {"origin": "http://example.com"}, 403),
         ("/command", {"sec-fetch-site": "cross-site"}, 403),
         ("/command", {"idempotency-key": "a"}, 400),
