@@ -149,13 +149,24 @@ def check_readable(path: Path, name: str, readable: Sequence[str]) -> None:
 
     text = f"{path}: {_unknown(name, readable)}"
     if is_older(own, name) and not newest_built_in(name):
-        text += ". This node needs the upgrade"
+        text += f". This node needs the upgrade. {rollback_advice(own, name)}"
         raise UpgradeRequiredError(
             text, path=path, expected=as_declared(own), observed=as_declared(name)
         )
 
     if newest_built_in(name) or not is_older(name, own):
         raise StorageFormatError(text, path=path)
+
+
+def rollback_advice(own: str, newer: str) -> str:
+    """Return how to go back to the code of a custom machine that a newer version has replaced."""
+    own, newer = as_declared(own), as_declared(newer)
+    kind, _, number = newer.rpartition("/")
+    version = repr(f"{kind}/{int(number) + 1}") if number.isdecimal() else "a new version"
+    return (
+        f"To roll back, release the code of {own!r} as {version}, with both earlier versions in "
+        f"readable_formats, and a load that also reads the snapshots of {newer!r}"
+    )
 
 
 def is_older(name: str, other: str) -> bool:
