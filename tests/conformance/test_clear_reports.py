@@ -94,11 +94,11 @@ class LoadsNoStep(SimpleStateMachine):
     has_reproducible_snapshots = True
 
     def __init__(self):
-        self.count = self.step = 0
+        self.count = self._step = 0
 
     def apply(self, command):
-        self.step += 1
-        self.count += self.step
+        self._step += 1
+        self.count += self._step
 
     def query(self, query):
         return b""
@@ -131,7 +131,7 @@ def test_unequal_snapshots_show_what_differs(check, tmp_path, fork_server, monke
     (finding,), _ = after(unshrunk, forgetful_subject(), tmp_path, server=fork_server)
 
     assert "the other's has b'count " in finding.history[-2]
-    assert "self.step differs after save and load" in finding.history[-1]
+    assert "self._step differs after save and load" in finding.history[-1]
     assert re.findall(r"def (\w+)", sources[0]) == ["save", "load"]
 
 

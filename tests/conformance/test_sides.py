@@ -55,8 +55,8 @@ def test_both_sides_and_the_cause_are_named(tmp_path, machine, first, second, ca
 
     _, finding = diagnosis.run([Diagnosis.plain_run, Diagnosis.repeated, Diagnosis.with_reloads])
 
-    lines = [line.strip() for line in failure_text("DET-1", [finding], "").splitlines()]
-    assert lines[3:7] == [f"{first}:", finding.expected, f"{second}:", finding.observed]
-    assert lines[7].startswith(f"cause     {cause}")
+    lines = [" ".join(line.split()) for line in failure_text("DET-1", [finding], "").splitlines()]
+    assert lines[3:5] == [f"{first}: {finding.expected}", f"{second}: {finding.observed}"]
+    assert lines[5].startswith(f"cause {cause}")
     report = finding.as_json()
     assert (report["has_reference"], report["sides"]["second"]) == (False, second)

@@ -182,7 +182,7 @@ class Reopened(Counted):
 
 @pytest.mark.parametrize(
     ("machine", "cause"),
-    [(Forgetful, "no effect"), (Uncounted, "no effect"), (Counted, r"len\(\)")],
+    [(Forgetful, "self.total"), (Uncounted, "self.total"), (Counted, r"len\(\)")],
 )
 async def test_a_snapshot_that_loads_as_empty_is_discarded(tmp_path, machine, cause):
     async with node_of(machine, tmp_path) as node:

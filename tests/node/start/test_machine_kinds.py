@@ -84,7 +84,7 @@ async def test_a_snapshot_that_does_not_load_is_refused(tmp_path, name):
     async with node_of(tally(name, load=lambda self, path: None), tmp_path) as node:
         await node.propose(b"2")
 
-        with pytest.raises(SnapshotError, match="load has no effect"):
+        with pytest.raises(SnapshotError, match="loads as in the empty state"):
             await node.take_snapshot()
 
 
