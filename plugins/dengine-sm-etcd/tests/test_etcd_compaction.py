@@ -8,10 +8,12 @@ from itertools import pairwise
 import attrs
 import pytest
 from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact
+from dengine_sm_etcd._endpoint import Endpoint
 from dengine_sm_etcd._link import Link
 from dengine_sm_etcd._local import program
 from dengine_sm_etcd._store import EtcdStore
 from etcd_machinery import ask, members, one_member, skip_without_etcd, until
+from support.cli import cli_async
 
 from dengine_sm import NodeBuilder
 from dengine_sm._admin.purge import purge
@@ -20,6 +22,8 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
+from dengine_sm.rpc import RpcError, Status
+from dengine_sm.server import NodeServer
 
 MANY_SNAPSHOTS = FEW_SNAPSHOTS + 1
 
@@ -237,3 +241,40 @@ async def test_a_purge_fails_if_its_compaction_gets_no_answer(member, tmp_path, 
 
         monkeypatch.setattr(Link, "call", call)
         await purge(node)
+
+
+@pytest.mark.slow
+async def test_a_purge_compacts_without_the_option_and_says_so_before_it_asks(member, tmp_path):
+    options = {"prefix": f"/{tmp_path.name}/"}
+    config = member.config(tmp_path, **options)
+
+    async with NodeBuilder(config).build() as node, NodeServer(node) as server:
+        put = await node.propose(encode_command(Put(b"mail", b"erased@example.org")))
+        async with member.opened(**options) as store:
+            revision = (await store._head(Place()))[1]
+            await node.propose(encode_command(Delete(b"mail")))
+
+            declined = await cli_async("purge", "--target", server.address, input="n", code=1)
+            assert node.status().first_index <= put.index
+            await cli_async("purge", "--target", server.address, input="y")
+
+            assert (await store._link.call(pb.HashKVRequest())).compact_revision > revision
+            assert b"erased@example.org" not in await oldest_readable_values(store)
+
+    assert declined.output.index("all other programs") < declined.output.index("Go on?")
+
+
+@pytest.mark.slow
+async def test_a_purge_fails_if_etcd_refuses_to_compact(member, tmp_path, monkeypatch):
+    call = Endpoint.call
+
+    async def refuse_compactions(endpoint, request):  # as etcd 3.5.30 does, but not 3.4
+        if isinstance(request, pb.CompactionRequest):
+            raise RpcError(Status.PERMISSION_DENIED, "etcdserver: permission denied")
+        return await call(endpoint, request)
+
+    monkeypatch.setattr(Endpoint, "call", refuse_compactions)
+
+    async with NodeBuilder(member.config(tmp_path, prefix=f"/{tmp_path.name}/")).build() as node:
+        with pytest.raises(CommitLogError, match=r"not purged yet.*needs a node with that role"):
+            await purge(node)

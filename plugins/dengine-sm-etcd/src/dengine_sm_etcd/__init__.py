@@ -112,5 +112,7 @@ def dengine_sm_commit_logs() -> list[LogBackend]:
             _create_servers,
             schemes=("etcd", "etcds"),
             url_options=url_options,
+            purge_warning="A purge compacts the whole etcd cluster, which also ends the history of "
+            "all other programs there.",
         )
     ]

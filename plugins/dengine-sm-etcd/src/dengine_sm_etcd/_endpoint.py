@@ -35,8 +35,9 @@ _ADVICE = {
 }
 """The advice for each refusal that is final and has changed nothing, by a part of its message."""
 _ONLY_ROOT = (
-    "this etcd lets only users with the role root compact. Turn off log.options.compact and "
-    "start the members with --auto-compaction-retention=5m, or grant that role"
+    "this etcd lets only users with the role root compact. A purge needs a node with that role. "
+    "Otherwise turn off log.options.compact and start the members with "
+    "--auto-compaction-retention=5m, or grant that role"
 )
 LEARNER = "not supported for learner"
 _ABSENT = re.compile(

@@ -581,14 +581,14 @@ class EtcdStore:
         """Compact etcd at once, so that the values which a purge has trimmed become unreadable.
 
         The trim itself may have postponed the compaction: it does so if etcd has many snapshots,
-        and the uploads of other hosts count among them. Without the option `compact`, this does
-        nothing.
+        and the uploads of other hosts count among them. A purge compacts even without the option
+        `compact`, and fails if etcd refuses.
         """
         try:
-            await self._compact()
-        except StoreUnavailableError as exc:
+            await self._compact_now()
+        except CommitLogError as exc:
             text = f"the log is not purged yet, as etcd was not compacted ({exc}); repeat it"
-            raise CommitLogError(text) from exc
+            raise CommitLogError(text, is_lasting=exc.is_lasting) from exc
 
     async def _compact_if_due(self, deleted_pages: range, retained_pages: int) -> None:
         if not (self._options.compact and self._has_deleted):
@@ -621,6 +621,14 @@ class EtcdStore:
         if not self._options.compact:
             return
 
+        try:
+            await self._compact_now()
+        except StoreUnavailableError:
+            raise
+        except CommitLogError as exc:
+            logger.warning(self._cannot_compact, exc)
+
+    async def _compact_now(self) -> None:
         self._compacted_s = time.monotonic()
         # Clear the flag before the revision is read. The compaction does not cover a deletion that
         # ends after that read, so such a deletion has to leave the flag set.
@@ -631,8 +639,6 @@ class EtcdStore:
         except StoreUnavailableError:
             self._has_deleted = True
             raise
-        except CommitLogError as exc:
-            logger.warning(self._cannot_compact, exc)
 
     async def _try_to_compact(self) -> None:
         try:
@@ -714,7 +720,7 @@ class EtcdStore:
         """Return the member in use and, if the user may see them, the leader and the size."""
         link = self._open_link
         await self._head(Place())
-        described = {"prefix": self._options.prefix}
+        described = {"log": "etcd", "prefix": self._options.prefix}
         with suppress(CommitLogError):
             status = await link.call(pb.StatusRequest())
             members = (await link.call(pb.MemberListRequest())).members

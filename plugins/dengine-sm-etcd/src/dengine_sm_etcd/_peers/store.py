@@ -204,7 +204,7 @@ class PeersStore(EtcdStore):
 
     async def describe(self) -> Mapping[str, Any]:
         """Add the state of each host, and a warning if one needs attention."""
-        described = {"log": "peers", **await super().describe()}
+        described = {**await super().describe(), "log": "peers"}
         hosts = self._hosts or await self._ask_hosts()
         described["hosts"] = {status.host: status.state for status in hosts}
         described["missing_members"] = sum(not status.votes for status in hosts)
