@@ -20,6 +20,8 @@ whether the fourth item is the `data_name`, which identifies the machine.
 """
 LONGEST_KEY = 255
 """The most characters in the idempotency key of a call."""
+GUARDED_SESSION = 1 << 61
+"""A session of a `Machine` with an id from this one on is closed to all users but its owner."""
 _VERSION_BITS = 128
 """The most bits in the version of a call. Error messages show the version, and Python refuses to
 print a number with thousands of digits.

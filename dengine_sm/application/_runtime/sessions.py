@@ -5,16 +5,28 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from dengine_sm._base.call_format import GUARDED_SESSION
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import SESSION_COUNT, SESSIONS
 from dengine_sm.application._model.operations import Answer
-from dengine_sm.application._runtime.calls import Call
+from dengine_sm.application._runtime.calls import Call, decoded
 from dengine_sm.kv._results import SEQUENCE_PASSED, SESSION_UNKNOWN
 from dengine_sm.storage._overlay import Overlay
 
 SESSION_MS = 3_600_000
+
+
+def session_to_open(request: bytes) -> int | None:
+    """Return the id in the request `["open", id]`; None for another request.
+
+    The server makes that request for a user who is to own the session.
+    """
+    match decoded(request):
+        case ["open", int(session)] if GUARDED_SESSION <= session < 1 << 63:
+            return session
+    return None
 
 
 class Sessions:
@@ -58,19 +70,29 @@ class Sessions:
         """
         return 2 * len(self.table) > most or used_ms // 1000 != elapsed_ms // 1000
 
-    def open(self, time_ms: int, elapsed_ms: int, most: int) -> Answer:
-        """Open a session. If `most` sessions exist, first close the one that was idle longest."""
+    def open(self, time_ms: int, elapsed_ms: int, most: int, session: int = 0) -> Answer:
+        """Open a session. If `most` sessions exist, first close the one that was idle longest.
+
+        `session` is the id, if the server has chosen one that names the session's owner.
+        """
         while self.table and len(self.table) >= most:
             del self.table[next(iter(self.table))]
+        if session:
+            return self._store(session, elapsed_ms)
+
         # The id is derived from the time, and not only from a counter. Restoring a backup sets the
         # counter back, which would then give out ids that clients already have.
-        session = max(layout.read(self._rows, SESSION_COUNT, 0) + 1, time_ms << 10)
-        return self.add(session, elapsed_ms)
+        number = max(layout.read(self._rows, SESSION_COUNT, 0) + 1, time_ms << 10)
+        self._rows.update({SESSION_COUNT: encode(number)})
+        return self._store(GUARDED_SESSION + number, elapsed_ms)
 
     def add(self, session: int, elapsed_ms: int) -> Answer:
-        """Store a new session."""
-        self.table[session] = [elapsed_ms, 0, False, None]
+        """Store a new session of a log of `machine NAME/1`, and count on from its id."""
         self._rows.update({SESSION_COUNT: encode(session)})
+        return self._store(session, elapsed_ms)
+
+    def _store(self, session: int, elapsed_ms: int) -> Answer:
+        self.table[session] = [elapsed_ms, 0, False, None]
         return True, session.to_bytes(8, "big")
 
     def expire(self, elapsed_ms: int, count: int) -> None:
