@@ -94,6 +94,9 @@ class Database(Protocol):
         If readers hold a lock that is in the way, the block is undone and `BusyError` is raised.
         """
 
+    def inherit_grants(self, table: str, sources: Sequence[str]) -> None:
+        """Give a new table only the grants that all the tables in `sources` have."""
+
     def retype(self, table: str, column: str, old: str, new: str) -> None:
         """Change a column's type, and delete all rows; the user's own SQL objects stay."""
 

@@ -9,7 +9,7 @@ from typing import Any
 import psycopg
 
 from dengine_sm._base.sql_names import distinct, quoted
-from dengine_sm.application._hosted.mirror import postgres_erasure, postgres_url
+from dengine_sm.application._hosted.mirror import postgres_erasure, postgres_grants, postgres_url
 from dengine_sm.application._hosted.mirror.column_types import POSTGRES
 from dengine_sm.application._hosted.mirror.database import BusyError, RefusedError, UnavailableError
 from dengine_sm.application._hosted.mirror.warning import Warnings
@@ -195,6 +195,9 @@ class Postgres:
         self.run(f"{_OUTLAST_AUTOVACUUM}; LOCK {name} IN SHARE UPDATE EXCLUSIVE MODE")
         self.run(f"SET LOCAL lock_timeout = '500ms'; LOCK {name}")
         self.run(_OUTLAST_AUTOVACUUM)  # The TOAST table of long values has its own autovacuum.
+
+    def inherit_grants(self, table: str, sources: Sequence[str]) -> None:
+        postgres_grants.inherit(self, table, sources)
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
         name = self.qualified(table)

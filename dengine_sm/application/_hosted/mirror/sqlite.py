@@ -199,6 +199,9 @@ class Sqlite:
             raise
         self.run("RELEASE altering")
 
+    def inherit_grants(self, table: str, sources: Sequence[str]) -> None:
+        pass  # SQLite has no grants.
+
     def retype(self, table: str, column: str, old: str, new: str) -> None:
         with self._created_again(table, _declaration(column, old), _declaration(column, new)):
             pass

@@ -3,17 +3,21 @@
 The *user's objects* are the views, indexes, triggers and constraints that the user has added.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
+from typing import TypeAlias
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.sql_names import quoted
 from dengine_sm.application._hosted.mirror import json_names
-from dengine_sm.application._hosted.mirror.copy import Copy, tag_of
+from dengine_sm.application._hosted.mirror.copy import ABOUT, Copy, tag_of
 from dengine_sm.application._hosted.mirror.database import BusyError, RefusedError, logger
 from dengine_sm.application._hosted.mirror.tables import MirroredField, NewColumnError, Row
 from dengine_sm.application._hosted.mirror.warning import Topic
 from dengine_sm.errors import ConfigError
+
+Sources: TypeAlias = Mapping[str, Sequence[str]]
+"""For each field that migrations have added, the fields that they have read."""
 
 _SHORT_KEY = 200
 """A key of this many characters is never too long for a B-tree of PostgreSQL, even as `jsonb`."""
@@ -136,7 +140,9 @@ class Writer:
 
     # A full copy
 
-    def replace_all(self, fields: Sequence[MirroredField], **columns: object) -> None:
+    def replace_all(
+        self, fields: Sequence[MirroredField], sources: Sources, **columns: object
+    ) -> None:
         """Adapt the tables to `fields`, and replace all their rows in one transaction.
 
         `columns` are values for the row in `_mirror`. Call this only from the `commit` of `write`.
@@ -174,11 +180,29 @@ class Writer:
                 # existing one only in case.
                 self.drop_unused(fields)
 
+            new_fields = [field for field in fields if field.table not in details.tables]
             self._fill(fields, retyped)
+            for field in new_fields:
+                if replaced := self._replaced_tables(field.field.name, sources):
+                    database.inherit_grants(field.table, replaced)
+
             if database.altering_blocks_readers:
                 self.drop_unused(fields)
             details.orders = {field.field.name: field.order for field in fields}
             details.must_copy = ""
+
+    def _replaced_tables(self, field_name: str, sources: Sources) -> list[str]:
+        """Name the tables of the previous copy from which migrations have filled a field."""
+        details = self._copy.details
+        names = self._database.names([ABOUT, *details.orders], of_tables=True)[1:]
+        tables = dict(zip(details.orders, names, strict=True))
+
+        # The mirror may have missed some deploys, so a source without a table stands for its own.
+        reached = [*sources.get(field_name, ())]
+        for name in reached:
+            if name not in tables:
+                reached += [source for source in sources.get(name, ()) if source not in reached]
+        return [tables[name] for name in reached if tables.get(name) in details.tables]
 
     def _fill(self, fields: Sequence[MirroredField], retyped: Sequence[MirroredField]) -> None:
         tables = self._copy.details.tables
