@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from types import FunctionType, TracebackType
 
 _STACK = re.compile(r"^Traceback \(most recent call last\):\n((?:(?:  .*|\.\.\.)\n)*)", re.M)
@@ -29,13 +29,19 @@ def rebuilt(text: str, error: str, file: str, line: int) -> TracebackType | None
         end = text.find(message[:200])
 
     stacks = _STACK.findall(text[:end] + "\n")[-1:] if end >= 0 else _STACK.findall(text)[:1]
+    places = [(path, int(number), name) for path, number, name in _FRAME.findall("".join(stacks))]
+    return frames_at(places or [(file, line, "?")])
+
+
+def frames_at(places: Sequence[tuple[str, int, str]]) -> TracebackType | None:
+    """Build a traceback object from each frame's file, line and function, the outermost first."""
     frames = None
-    for path, number, name in reversed(_FRAME.findall("".join(stacks)) or [(file, line, "?")]):
+    for path, line, name in reversed(places):
         code = _template.__code__.replace(
-            co_filename=path, co_name=name, co_qualname=name, co_firstlineno=int(number)
+            co_filename=path, co_name=name, co_qualname=name, co_firstlineno=line
         )
         # Calling the generator function creates a frame with that file and line, and runs no code.
-        frames = TracebackType(frames, FunctionType(code, {})().gi_frame, -1, int(number))
+        frames = TracebackType(frames, FunctionType(code, {})().gi_frame, -1, line)
 
     return frames
 

@@ -8,6 +8,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+import attrs
+
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.scratch import scratch_directory
@@ -21,6 +23,7 @@ from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import RpcError, Status
+from dengine_sm.server._part import part_of
 
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
@@ -94,4 +97,7 @@ def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator
         scratch_directory() as scratch,
         open_source(node.config, scratch) as source,
     ):
-        yield from pieces_of(range_of(source, since, until))
+        log_range = range_of(source, since, until)
+        if (part := part_of(node)) is not None:
+            log_range = attrs.evolve(log_range, later_marks=(*part.later_marks(log_range),))
+        yield from pieces_of(log_range)

@@ -13,6 +13,7 @@ from dengine_sm.node._internal import core_of, machine_of
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
+    from dengine_sm._history.source import LogRange
     from dengine_sm._server_parts.quota import Space
     from dengine_sm.api import node_pb2 as node_pb
     from dengine_sm.contract import ApplyResult
@@ -57,6 +58,9 @@ class ServerPart(Protocol):
 
     def metrics(self, node: Node) -> Iterable[Metric]:
         """Return the metrics of commands, queries, timers and tasks."""
+
+    def later_marks(self, log_range: LogRange) -> Iterable[str]:
+        """Return the `Secret` marks that have to mask the values of a past log range."""
 
     async def erase(self, node: Node) -> None:
         """Remove what the state still has of deleted values; a purge calls this."""

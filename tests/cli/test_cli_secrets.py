@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import sqlite3
 import time
 from base64 import b64encode
@@ -13,12 +14,14 @@ from datetime import UTC, datetime
 
 import pytest
 from support.applications import application_of, builder, node_of, program
-from support.cli import cli
+from support.cli import cli, cli_async
+from support.migrations import shop
 
 from dengine_sm import ManualClock, connect
 from dengine_sm._base.password_masking import masked_command
 from dengine_sm.application._inspect import browse, dump, masking
 from dengine_sm.application._tasks import admin
+from dengine_sm.server import NodeServer
 
 MASK = "*" * 10
 BANK = """
@@ -81,7 +84,8 @@ def views_of(node):
         views = [browse.fields(scope), [browse.page(scope, one, "") for one in FIELDS[:4]]]
         views += [admin.page(scope, kind, "") for kind in admin.KINDS]
         views += [[*dump.dump(scope)], [*dump.without_code(scope.rows, "Bank")]]
-    return [*map(str, [*views, application.recent_calls.shown()])]
+        views.append(application.recent_calls.shown(browse.marks_at(scope)))
+    return [*map(str, views)]
 
 
 def opened(mark, data, word):
@@ -99,7 +103,7 @@ async def _opened(mark, data, word):
 
 
 @pytest.mark.slow
-def test_a_mark_masks_every_listing_and_can_be_added_and_removed(tmp_path):
+def test_a_mark_masks_every_listing_also_of_earlier_commits_and_after_a_rollback(tmp_path):
     data = tmp_path / "data"
     plain = opened("None", data, "FIRST")
 
@@ -112,9 +116,42 @@ def test_a_mark_masks_every_listing_and_can_be_added_and_removed(tmp_path):
     assert [one for one in views[1:6] if "ann" not in one or str(int("LEAK" * 2, 36)) in one] == []
     assert f'timer note(word="{MASK}")' in views[-2]
     assert "LEAK" in exported(data, "--reveal-secrets")
-    assert all("THIRD" in one for one in opened("None", data, "THIRD"))
-    listed = cli("history", "--target", data).stdout
-    assert ("THIRD" in listed, "LEAK" in listed) == (True, False)
+
+    views += opened("None", data, "THIRD")
+    views += [cli(tool, "--target", data).stdout for tool in ("history", "dump")]
+    assert [one for one in views if re.search("FIRST|LEAK|THIRD", one) or MASK not in one] == []
+
+
+def users_shop(record, hint):
+    return shop(f"users: list[{record}]", f"@dataclass\nclass {record}: name: str; pin: {hint}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_served", [False, True])
+async def test_a_later_mark_masks_an_earlier_state_although_its_record_was_renamed(
+    tmp_path, is_served
+):
+    data = tmp_path / "data"
+    first = users_shop("User", "str")
+    async with node_of(first.Shop, data) as node:
+        await node.execute(first.Shop.do, "self.users.append(User('ann', 'LEAK'))")
+        before = node.status().commit_index
+
+    for later in users_shop("Person", "Annotated[str, Secret]"), users_shop("Member", "str"):
+        async with node_of(later.Shop, data) as node:
+            await node.execute(later.Shop.do, "self.users[0].pin += '!'")
+
+    async with node_of(later.Shop, data) as node, NodeServer(node) as server:
+        target = "--target", server.address if is_served else data
+        views = [
+            (await cli_async(*words, *target)).stdout
+            for words in (["dump"], ["dump", "--at", before], ["history", "--field", "users"])
+        ]
+        await cli_async("export", file := tmp_path / "out.sqlite", "--at", before, *target)
+
+    views.append(file.read_bytes().decode("latin-1"))
+    views = [re.sub(r"do\(code=.*", "", view) for view in views]
+    assert [view for view in views if "LEAK" in view or "ann" not in view] == []
 
 
 @pytest.mark.parametrize(

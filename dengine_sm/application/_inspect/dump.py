@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import partial
 from itertools import count, repeat
 from typing import Any
 
 from dengine_sm._base.json_text import dumps
-from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of
+from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of, marks_at
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.schema_reader import (
     StoredField,
@@ -30,7 +30,7 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
     # A dump through this class would leave out what newer code has stored, and what a migration has
     # yet to move. In these cases the stored schema is used instead.
     if scope.binding.extended_places() or scope.binding.rewrites_rows:
-        return without_code(scope.rows, cls.data_name, prefix)
+        return without_code(scope.rows, cls.data_name, prefix, marks_at(scope))
 
     fields = {
         name: (len(_container(scope, name)) if field.container else 1, _items(scope, name))
@@ -42,23 +42,27 @@ def dump(scope: Scope, prefix: str = "") -> Iterator[bytes]:
 
 def _items(scope: Scope, name: str) -> Iterator[Json]:
     field = scope.binding.cls.fields[name]
+    marks = marks_at(scope)
     show = partial(form_of, write=stored_json_of)
     contents: Any = _container(scope, name) if field.container else [scope.read(name)]
     positions = count() if field.container is list else repeat(None)
     for key, value in (
         contents.items() if field.has_keys else zip(positions, contents, strict=False)
     ):
-        yield item_of(field, key, value, show)
+        yield item_of(field, key, value, marks, show)
 
 
-def without_code(rows: Rows, machine: str | None, prefix: str = "") -> Iterator[bytes]:
+def without_code(
+    rows: Rows, machine: str | None, prefix: str = "", marks: Collection[str] = ()
+) -> Iterator[bytes]:
     """Yield the fields whose names begin with `prefix` as JSON lines, using the stored schema.
 
-    Without the application's class, the fields have their stored names.
+    Without the application's class, the fields have their stored names. `marks` names secret
+    places in addition to the stored ones.
     """
     fields = {
         name: (field.size, _stored_items(field))
-        for name, field in fields_in(rows).items()
+        for name, field in fields_in(rows, marks).items()
         if name.startswith(prefix)
     }
     return _lines(rows, machine, version_in(rows), fields)

@@ -7,7 +7,7 @@ serializers apply.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, TypeAlias
@@ -15,9 +15,9 @@ from typing import Any, TypeAlias
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm.application._inspect.browse import _SHOWN_CHARACTERS, Json, _cut, _shown
 from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.marks import Marks, declared_marks
 from dengine_sm.application._runtime import calls
 from dengine_sm.application._types.scalars import EPOCH
-from dengine_sm.application._types.secret import secret_parameters
 
 RECENT_CALLS = 50
 _KEPT_BYTES = 2048
@@ -87,8 +87,12 @@ class RecentCalls:
 
         return (latest + earlier)[:RECENT_CALLS]
 
-    def shown(self) -> list[Json]:
-        """Describe the calls, the newest first. Any thread may call this method."""
+    def shown(self, marks: Collection[str] = ()) -> list[Json]:
+        """Describe the calls, the newest first. Any thread may call this method.
+
+        `marks` names secret places in addition to those of the class.
+        """
+        all_marks = declared_marks(self._newest).union(marks)
         descriptions: list[Json] = []
         for index, time_ms, fields in self._latest():
             if call := calls.call_in(fields):
@@ -98,26 +102,26 @@ class RecentCalls:
                         "index": index,
                         "time": time.isoformat(timespec="seconds"),
                         "name": _cut(call.name),
-                        "arguments": self._arguments(call),
+                        "arguments": self._arguments(call, all_marks),
                         "key": call.key,
                     }
                 )
         return descriptions
 
-    def _arguments(self, call: calls.Call) -> dict[str, str]:
+    def _arguments(self, call: calls.Call, marks: Marks) -> dict[str, str]:
         try:
             operation = calls.caller_of(self._newest, call.version, call.name)
         except TypeError:  # The call has a version that this program does not have.
             return {}
 
         shown = {}
-        secrets = secret_parameters(operation.function, operation.names)
         for name, type_, value in zip(
             operation.arguments, operation.types, call.values, strict=False
         ):
             try:
                 if type(value) is not _Long:
-                    value = _shown(type_, call.codec_of(type_).decode(value), name in secrets)
+                    decoded = call.codec_of(type_).decode(value)
+                    value = _shown(type_, decoded, f"{operation.name}({name})", marks)
                 shown[name] = value
             # The argument's class may have been edited, and its constructor may raise anything.
             except Exception:

@@ -13,6 +13,7 @@ from dengine_sm._base.codec import decode_prefix
 from dengine_sm.application._containers.containers import StateList, StateSet, StoredItem
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.hidden_text import without_text
 from dengine_sm.application._model.schema_reader import fields_in
 from dengine_sm.application._types.values import Structure, Type
 from dengine_sm.application.failures import ConversionFailed
@@ -69,8 +70,10 @@ def draw(rows: Overlay, binding: Binding, name: str, report: Report) -> None:
     except Exception as exc:  # A factory may raise anything.
         if rows.failure is not None:
             raise rows.failure from None
-        problem = exc if isinstance(exc, ConversionFailed) else f"a factory fails: {exc!r}"
-        raise ConversionFailed.of([f"{name}: {problem}"]) from exc
+        if isinstance(exc, ConversionFailed):
+            raise ConversionFailed.of([f"{name}: {exc}"]) from exc
+        cause = without_text(exc) if binding.has_secrets else exc
+        raise ConversionFailed.of([f"{name}: a factory fails: {cause!r}"]) from cause
 
 
 def store_again(binding: Binding, name: str, rows: Overlay, items: Iterable[StoredItem]) -> None:

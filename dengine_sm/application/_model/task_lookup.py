@@ -12,6 +12,8 @@ from typing import Any
 from dengine_sm.application._model.task_records import StoredTask, TaskSignature
 from dengine_sm.application._model.tasks import Task
 
+_MISFIT = "its stored arguments do not fit its parameters"
+
 
 class MissingTaskError(TypeError):
     """This program lacks the function of a stored task, or has it with other parameters."""
@@ -37,12 +39,16 @@ def is_edited(stored: StoredTask, code: int) -> bool:
 
 
 def stored_call(
-    stored: StoredTask, signatures: Sequence[TaskSignature], machine: Any = None
+    stored: StoredTask,
+    signatures: Sequence[TaskSignature],
+    machine: Any = None,
+    *,
+    has_secrets: bool = False,
 ) -> tuple[Task[Any, Any], Any]:
     """Return this program's function for a stored task, and the task's arguments by name.
 
     If `machine`, the machine's class, is given, this also imports the task's module when the task
-    is not defined yet.
+    is not defined yet. With `has_secrets`, an error shows no argument.
 
     Raises:
         MissingTaskError: this program cannot run the task, but other code may be able to.
@@ -59,7 +65,9 @@ def stored_call(
             for name, data in arguments.items()
         }
     except TypeError as exc:
-        raise MissingTaskError(f"{stored.name}: {exc}") from None
+        # The error of a decoder quotes the argument.
+        cause = _MISFIT if has_secrets or task._marks else exc
+        raise MissingTaskError(f"{stored.name}: {cause}") from None
 
 
 def function_of(

@@ -22,16 +22,15 @@ A command's *signature* has the names and shapes of its parameters. It is stored
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.codec import encode
 from dengine_sm.application._containers.layout import CALL_SIGNATURE, CONVERTING
 from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.marks import declared_marks, marks_for, store_marks
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
-from dengine_sm.application._types.secret import SECRETS, secret_parameters
-from dengine_sm.application._types.values import Structure, Type
 from dengine_sm.storage._overlay import Overlay
 
 Run: TypeAlias = tuple[tuple[int, ...], bytes, Iterable[bytes] | str]
@@ -56,35 +55,23 @@ class Notes:
         """The id of each command signature that is known to be stored already, by the version of
         the class and the command's name.
         """
-        self._marks = {mark for cls in newest.versions.values() for mark in marks_of(cls)}
-        self._row = self._row_after(None)
-        self._checks_marks = True
-
-    def _row_after(self, stored: bytes | None) -> bytes | None:
-        """Return the new value of the row `SECRETS`, given its stored value.
-
-        The row lists the names of everything that is marked `Secret`, and gets this program's
-        marks. A field that the program lacks keeps its mark, because its values may still be stored
-        in the state, or in the arguments of a timer or task.
+        self.marks = declared_marks(newest)
+        """All marks that this process has seen. It stores them again if they are missing, because a
+        host of 0.14.0 removes those that its code lacks.
         """
-        kept = (
-            {mark for mark in decode_prefix(stored) if not mark.endswith(")")} if stored else set()
-        )
-        kept = kept and kept.difference(*map(_fields_of, self._newest.versions.values()))
-        return encode(sorted(self._marks | kept)) if self._marks or kept else None
+
+    def read_marks(self, rows: Overlay) -> None:
+        """Remember the marks that apply to `rows`.
+
+        Call it before a deploy too, which may replace the stored name of a marked record.
+        """
+        if not (marks := marks_for(self._newest, rows)) <= self.marks:
+            self.marks |= marks
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
-        """Store the names of the fields and parameters that this program marks with `Secret`."""
-        # Code that has secrets checks the row `SECRETS` in each commit, since other code may have
-        # replaced the row. Code without secrets removes the row once, and then does not touch what
-        # newer processes store there.
-        if self._checks_marks:
-            if (stored := rows.get(SECRETS)) != self._row:
-                self._row = self._row_after(stored)
-            if stored == self._row:
-                self._checks_marks = bool(self._marks)
-            elif requests or rows.changes:
-                rows.update({SECRETS: self._row})
+        """Store the names of the fields and parameters that are marked with `Secret`."""
+        if self.marks and (requests or rows.changes):
+            store_marks(rows, self.marks)
 
     def sign(self, rows: Overlay, requests: Sequence[Call | bytes]) -> list[bytes]:
         """Return the signature id of each command that `requests` call.
@@ -111,43 +98,6 @@ class Notes:
         else:
             self._stored[version, name] = id
         return id
-
-
-def _fields_of(cls: MachineClass) -> Iterator[str]:
-    """Yield a name for each field of a class and of its records, whether it is secret or not.
-
-    The names have the form that `marks_of` uses for secret fields.
-    """
-    yield from (field.stored_as + part for field in cls.fields.values() for part in ("", " key"))
-    owners: list[Any] = [*cls.fields.values(), *cls.operations.values()]
-    types = [type_ for owner in owners for type_ in owner.types]
-    reached_types = {part for type_ in types for part in type_.reachable()}
-    for reached_type in reached_types:
-        if isinstance(reached_type, Structure):
-            yield from (f"{reached_type.name}.{key}" for key in reached_type.keys.values())
-
-
-def marks_of(cls: MachineClass) -> Iterator[str]:
-    """Yield the name of everything that is marked `Secret` in a `Machine` class.
-
-    Examples are "orders" for a field, "Order.card" for a record's field, and "pay(card)" for a
-    parameter.
-    """
-    for field in cls.fields.values():
-        yield from (field.stored_as + part for part in field.secrets)
-        yield from marks_in(*field.types)
-    for operation in cls.operations.values():
-        yield from (
-            f"{operation.name}({name})"
-            for name in secret_parameters(operation.function, operation.names)
-        )
-        yield from marks_in(*operation.types)
-
-
-def marks_in(*types: Type) -> set[str]:
-    """Return the `Secret` fields of all records within some types, each as "Class.field"."""
-    records = [part for type_ in types for part in type_.reachable() if isinstance(part, Structure)]
-    return {f"{record.name}.{key}" for record in records for key in record.secrets}
 
 
 def outcomes_of(

@@ -70,6 +70,8 @@ class Attempt:
     """Whether the task's coroutine has yet to begin; another task may block the event loop."""
     is_repeat: bool = False
     """Whether the function has succeeded, and a `sandbox` runs it again in the same slot."""
+    has_secrets: bool = False
+    """Whether the text of the attempt's error may quote a `Secret`; set when it has failed."""
     cancel: Callable[[], object] = lambda: None
     """Cancels the task's coroutine, from any thread."""
 

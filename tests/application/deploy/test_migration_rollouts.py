@@ -174,8 +174,9 @@ async def test_a_host_that_drops_the_field_does_not_agree_with_one_that_migrates
 
 @pytest.mark.parametrize("edits", [[], [(SPLIT, ""), DROP]])
 async def test_a_removed_field_stays_secret_while_it_is_stored(cluster, edits):
-    old = edited(OLD, (": str\n", ": Annotated[str, Secret]\n"))
-    _, ahead = await beside_old(cluster, new := edited(NEW, *edits), old=old)
+    old = edited(OLD, ("street: str", "street: Annotated[str, Secret]"))
+    marked = "Table[int, str]", "Table[int, Annotated[str, Secret]]"
+    _, ahead = await beside_old(cluster, new := edited(NEW, marked, *edits), old=old)
 
     await ahead.execute(new.Shop.do, "self.visits += 1")
 

@@ -450,14 +450,23 @@ def test_a_failure_shows_no_secret(tmp_path, caplog, field, value, parameters, p
     assert "hush" not in text + caplog.text
 
 
-@pytest.mark.parametrize(("field", "count"), [("street", 1), ("name", 0)])
-def test_plan_warns_if_a_migration_reads_a_secret(tmp_path, field, count):
-    served(edited(OLD, (f"{field}: str", f"{field}: Annotated[str, Secret]")), tmp_path, FILL)
+@pytest.mark.slow
+def test_a_stored_mark_refuses_a_migration_until_the_new_field_has_one(tmp_path):
+    served(edited(OLD, ("street: str", "street: Annotated[str, Secret]")), tmp_path, FILL)
+    marked = edited(NEW, ("Table[int, str]", "Table[int, Annotated[str, Secret]]"))
 
-    found = plan(edited(NEW), tmp_path)
+    [problem] = plan(edited(NEW), tmp_path, code=None)["problems"]
+    text = refusal(edited(NEW), tmp_path, ConversionFailed)
 
-    warning = "split reads a Secret of customers; mark each field that gets its values"
-    assert [text[: len(warning)] for text in found["warnings"]] == [warning] * count
+    assert "would move a Secret of customers to addresses" in problem and problem in text
+    assert plan(marked, tmp_path)["warnings"] == []
+    assert served(marked, tmp_path, ask=ADDRESSES) == BOTH
+
+
+def test_a_secret_that_a_migration_does_not_read_needs_no_mark(tmp_path):
+    served(edited(OLD, ("name: str", "name: Annotated[str, Secret]")), tmp_path, FILL)
+
+    assert plan(edited(NEW), tmp_path)["warnings"] == []
 
 
 def test_plan_measures_the_pause_which_is_no_warning(data):
@@ -551,12 +560,14 @@ def test_a_failure_has_its_line_and_no_value(data, caplog):
     assert "Elm" not in text + caplog.text
 
 
-def test_plan_warns_if_a_migration_reads_a_secret_string_of_pydantic(tmp_path):
+def test_a_secret_string_of_pydantic_may_not_become_a_plain_one(tmp_path):
     records = "from pydantic import SecretStr"
     served(shop("a: list[SecretStr]", records), tmp_path)
-    new = shop("@migration('a', fills=[])\n        def move(self, old: SecretStr): ...", records)
+    body = """b: list[str]
+        @migration('a', fills='b')
+        def move(self, old: SecretStr): self.b.append(old.get_secret_value())"""
 
-    assert "move reads a Secret" in plan(new, tmp_path)["warnings"][-1]
+    assert "a Secret of a to b" in refusal(shop(body, records), tmp_path, ConversionFailed)
 
 
 def test_a_retyped_field_of_a_record_is_told_to_get_a_default(data):

@@ -15,14 +15,16 @@ import attrs
 from dengine_sm._history.replay import Report, replay
 from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
+from dengine_sm.application._hosted.admin.past_marks import all_marks, later_marks
 from dengine_sm.application._inspect import dump
 from dengine_sm.application._inspect.history import History
 from dengine_sm.application._model import schema_reader
+from dengine_sm.application._model.marks import store_marks
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._tasks import admin
 from dengine_sm.contract import Entry, SnapshotMetadata
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
-from dengine_sm.storage._overlay import Overlay
+from dengine_sm.storage._overlay import Overlay, Patched
 from dengine_sm.storage._rows import STATE, Rows
 from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
@@ -119,7 +121,7 @@ def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
 def rows_at(
     log_range: LogRange, scratch: Path, reading: AbstractContextManager[Report], machine: Any = None
 ) -> Iterator[Rows]:
-    """Yield the rows of an application at the end of a log range.
+    """Yield the rows of an application at the end of a log range, with the later `Secret` marks.
 
     Args:
         log_range: the snapshot and the log entries to replay.
@@ -151,7 +153,10 @@ def rows_at(
                 replay(application, log_range.snapshot, log_range.blocks())
                 rows = application.state.rows
 
-        yield rows
+            marked = Overlay(rows)
+            store_marks(marked, later_marks(log_range))
+
+        yield Patched(rows, marked.changes) if marked.changes else rows
 
 
 def dump_lines(
@@ -182,7 +187,7 @@ def described_commits(
     """
     with empty_rows(scratch, report) as rows:
         replay(rows, log_range.snapshot, ())
-        reader = History(rows, **filters)
+        reader = History(rows, marks=all_marks(log_range), **filters)
         for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
             if entry.index > log_range.first.index and (facts := reader.describe(effect)):
                 yield entry.index, entry.time_ms, facts

@@ -29,11 +29,14 @@ from dengine_sm.application._hosted.server import dump, openapi
 from dengine_sm.application._hosted.server.calls import show_query
 from dengine_sm.application._inspect import browse, pending_tasks
 from dengine_sm.application._json.exclusions import with_numbers
+from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.hidden_text import class_only
+from dengine_sm.application._model.marks import declared_marks
 from dengine_sm.application._model.operations import Parsed
 from dengine_sm.application.failures import _MigrationPending
 from dengine_sm.application.text import json_of, message_of, response_of, shown_fields, shown_result
 from dengine_sm.node import Node
-from dengine_sm.node._internal import read_machine
+from dengine_sm.node._internal import machine_of, read_machine
 from dengine_sm.rpc._web import Answer, url_query
 from dengine_sm.server._http import (
     CALLS,
@@ -108,7 +111,8 @@ async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> 
         result = await runner.execute(call, Parsed(arguments))
     except CommandFailed as exc:
         # Only the log gets the file and line of the crash.
-        logger.error("%s failed: %r", call.name, str(exc))
+        text = f"{exc.file}:{exc.line}: {class_only(exc.error)}" if _has_secrets(node) else str(exc)
+        logger.error("%s failed: %r", call.name, text)
         raise HttpError(500, "CommandFailed", exc.error) from exc
     except TypeError as exc:
         raise HttpError(400, "InvalidArguments", exc) from exc
@@ -118,6 +122,14 @@ async def _call(node: Node, call: Any, request: PageRequest, limits: Limits) -> 
     except (TypeError, ValueError, RecursionError) as exc:
         text = f"the command is committed, but its result has no JSON: {exc}"
         raise HttpError(500, "InvalidResult", text) from exc
+
+
+def _has_secrets(node: Node) -> bool:
+    machine = machine_of(node)
+    if isinstance(machine, Application) and machine.state.has_secrets:
+        return True
+    cls: MachineClass = node.machine_class
+    return bool(declared_marks(cls))
 
 
 async def _dump(node: Node, prefix: str) -> AsyncGenerator[bytes]:
@@ -160,9 +172,10 @@ def _key_in(header: str) -> str:
 
 def _view(kind: str, name: str, after: str) -> Callable[[Application], bytes]:
     def read(application: Application) -> bytes:
-        if kind == "calls":
-            return response_of({"items": application.recent_calls.shown()})
         with application.state.reading() as scope:
+            if kind == "calls":
+                marks = browse.marks_at(scope)
+                return response_of({"items": application.recent_calls.shown(marks)})
             try:
                 if kind == "tasks":
                     return response_of(pending_tasks.tasks(scope, after))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dengine_sm.application._hosted.admin import past_marks
 from dengine_sm.application._hosted.server import calls, jobs, metrics, pages
 from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime import purge
@@ -19,6 +20,7 @@ class _MachinePart:
     change_jobs = staticmethod(jobs.change_jobs)
     answer_page = staticmethod(pages.answer_page)
     count_queries = staticmethod(metrics.count_queries)
+    later_marks = staticmethod(past_marks.later_marks)
     metrics = staticmethod(metrics.metrics)
 
     async def erase(self, node: Node) -> None:
