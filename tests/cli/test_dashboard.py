@@ -199,8 +199,9 @@ def test_the_page_leads_with_what_is_wrong_and_its_command_helps(tab):
             "3 errors and 1 warning",
             "the backup is gone",
             "send_invoice, 1 failure: ZeroDivisionError",
-            "charge, 1 failure: PermanentError: the card has expired",
-            f"OSError: no route to {MARKUP}\n",
+            "charge, 1 failure: PermanentError: (its text is hidden",
+            "OSError: (its text is hidden",
+            MARKUP,
             "2 not done",
             "0 running, 1 waiting",
         )

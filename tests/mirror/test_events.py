@@ -134,7 +134,7 @@ def test_the_deletion_of_a_dropped_field_does_not_stop_it(copy, data, old, monke
 
 
 @pytest.mark.parametrize("record", ["Customer", "Client"])
-def test_a_mark_erases_and_outlasts_its_rollback_until_replace(copy, data, old, private, record):
+def test_a_mark_erases_and_outlasts_a_rollback_and_replace(copy, data, old, private, record):
     served(old, data, f"self.customers[1].street = {private!r}")
     copy.follow(data)
     with serving(edited(OLD, MARK, ("Customer", record)), data) as do:
@@ -148,7 +148,7 @@ def test_a_mark_erases_and_outlasts_its_rollback_until_replace(copy, data, old, 
     assert copy.sql(STREETS) == MASKED
     assert not copy.has_trace_of(private)
     copy.once(data, "--replace")
-    assert copy.sql(STREETS) == [(private,)] * 2
+    assert copy.sql(STREETS) == MASKED
 
 
 @pytest.mark.parametrize("is_running", [True, False])

@@ -24,6 +24,7 @@ from dengine_sm import (
 from dengine_sm.application import Task
 from dengine_sm.application._tasks import admin
 
+HIDDEN = "(its text is hidden, because it may have a Secret)"
 BILLING = """
 from dengine_sm import PermanentError, Secret, after_commit, on_failure, task
 
@@ -71,11 +72,11 @@ def test_the_command_runs_when_the_task_has_failed_for_good(tmp_path):
     with sandbox(service := connect(cls, tmp_path)) as clock:
         service.execute_many(cls.bill, [(0,), (1,)])
         clock.wait_for_tasks()
-        assert service.query(cls.seen) == ["['PermanentError: declined', Invoice(number=0)]"]
+        assert service.query(cls.seen) == [f"['PermanentError: {HIDDEN}', Invoice(number=0)]"]
 
         clock.advance(timedelta(days=1))
 
-        assert service.query(cls.seen)[1:] == ["['OSError: down', Invoice(number=1)]"]
+        assert service.query(cls.seen)[1:] == [f"['OSError: {HIDDEN}', Invoice(number=1)]"]
         assert service.status()["machine"]["tasks"]["failed"] == 2
 
 
