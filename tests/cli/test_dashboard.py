@@ -233,7 +233,9 @@ def test_a_url_shows_the_cluster_and_holds_up_no_deploy(tab, postgres_dsn, monke
             assert ("visitor" in shown, "Time per command" in shown) == (False, False)
 
             shop.execute(Shop.order, "ann")
-            tab.wait_for("1 timer has failed", "no route to ann", "--target '$SHOP_URL'")
+            tab.wait_for(
+                "1 timer has failed", "OSError: (its text is hidden", "--target '$SHOP_URL'"
+            )
             for view in ("status", "machine/tasks", "machine/calls"):
                 code, answer = ask(address + view)
                 assert (code, PIN in answer, postgres_url in answer) == (200, False, False)
