@@ -121,6 +121,10 @@ class LogRange:
     """The time of the snapshot's position; 0 if that is not known."""
     source: Source | None = None
     """The history from which the range was read; None if a node has sent the range."""
+    is_present: bool = False
+    """Whether the range is known to reach the end of the log."""
+    later_marks: tuple[str, ...] = ()
+    """For a `Machine`'s range that a node has sent, the `Secret` marks of its present state."""
 
     @property
     def warning(self) -> str:
@@ -193,7 +197,16 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
         misdated = _misdated(source, starts, last) if until and until.time_ms is not None else 0
         blocks = partial(_blocks, source, start, last.index)
         return LogRange(
-            snapshot, blocks, format, first, last, oldest, misdated, source.time_at(start), source
+            snapshot,
+            blocks,
+            format,
+            first,
+            last,
+            oldest,
+            misdated,
+            source.time_at(start),
+            source,
+            until is None,
         )
 
 

@@ -140,6 +140,8 @@ class LogBackend:
 
     To show the text for a server's address too, let `describe` return this log's name as `log`.
     """
+    purge_warning: str = attrs.field(default="", kw_only=True)
+    """What a purge does to other users of the servers; it is shown before the confirmation."""
 
 
 @attrs.frozen

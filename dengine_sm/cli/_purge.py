@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from typing import Literal
 
 import click
 from click.core import ParameterSource
@@ -37,14 +38,12 @@ _NO_LIMIT_S = 10**8
 
 
 @command("dengine-sm purge --target ./data --yes")
-@click.confirmation_option(
-    prompt="All history is erased, so no earlier change can be undone. Go on?"
-)
+@click.option("--yes", is_flag=True, help="Confirm the action without prompting.")
 @node_options(
     Use.WRITE, timeout_help="How long to wait, such as 10m. By default, a purge has no limit."
 )
 @json_option
-def purge(ask: Ask, as_json: bool) -> None:
+def purge(ask: Ask, as_json: bool, yes: bool) -> None:
     """Erase a node's history, and the deleted values in its data directory.
 
     On a URL, it erases them in the log and in the cache of every live node. It also erases them in
@@ -57,6 +56,9 @@ def purge(ask: Ask, as_json: bool) -> None:
     On a shared log, it first deletes the history before the two newest snapshots, even if the store
     is full. If the servers have to reclaim that space, as etcd does, it says how; then repeat it.
 
+    On etcd, it compacts the whole cluster, which ends the history of other programs there. It fails
+    if etcd refuses that.
+
     On a server, it needs the role root.
     """
     from dengine_sm._admin.purge import StillFullError
@@ -68,15 +70,17 @@ def purge(ask: Ask, as_json: bool) -> None:
     is_default = (
         click.get_current_context().get_parameter_source("timeout_s") is ParameterSource.DEFAULT
     )
-    elsewhere = []
     timeout_s = _NO_LIMIT_S if is_default else None
 
+    elsewhere, log_name = _shared_log_of(ask)
+    elsewhere = elsewhere + _note_of(log_name, "not_purged")
+    for warning in _note_of(log_name, "purge_warning"):
+        click.echo(warning, err=True)
+    if not yes:
+        prompt = "All history is erased, so no earlier change can be undone. Go on?"
+        click.confirm(prompt, abort=True)
+
     def run() -> PurgeResponse:
-        nonlocal elsewhere
-        if ask.target.kind is Kind.LOG:
-            elsewhere = _OF_A_URL + _of_the_log(ask.target.config().log.engine)
-        elif shared := ask(lambda client: client.status())["shared_log"]:
-            elsewhere = _OF_A_CLUSTER + _of_the_log(shared.get("log"))
         return ask(
             lambda client: call_service(client, PurgeRequest(), PurgeResponse, timeout_s=timeout_s)
         )
@@ -98,14 +102,27 @@ def purge(ask: Ask, as_json: bool) -> None:
     print_result(as_json, facts, "\n  ".join([text, *not_reached]))
 
 
-def _of_the_log(name: object) -> list[str]:
-    """Return a log plugin's note on what a purge leaves on its servers, as a list of one line.
+def _shared_log_of(ask: Ask) -> tuple[list[str], object]:
+    """Return what a purge cannot reach because the log is shared, and the name of that log."""
+    from dengine_sm.log.store import StoreFullError
+
+    if ask.target.kind is Kind.LOG:
+        return _OF_A_URL, ask.target.config().log.engine
+    try:
+        shared = ask(lambda client: client.status())["shared_log"]
+    except StoreFullError:  # no temporary node can start
+        return _OF_A_CLUSTER, ask.target.config_of_data().log.engine
+    return (_OF_A_CLUSTER, shared.get("log")) if shared else ([], None)
+
+
+def _note_of(name: object, note: Literal["not_purged", "purge_warning"]) -> list[str]:
+    """Return one of a log plugin's notes on a purge, as a list of one line.
 
     The list is empty if the plugin is not installed here, or has no such note.
     """
     from dengine_sm.plugins import LogBackend, find
 
     with suppress(PluginError):
-        if isinstance(name, str) and (text := find(LogBackend, name).not_purged):
+        if isinstance(name, str) and (text := getattr(find(LogBackend, name), note)):
             return [text]
     return []
