@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 
 from dengine_sm._base.ticks import until_tick
@@ -23,6 +23,8 @@ from dengine_sm.log._membership import Membership
 from dengine_sm.log._records import Activity, pack_answers, pack_erased, pack_raised, pack_votes
 from dengine_sm.log._store_client import ANSWER_S, StoreClient
 from dengine_sm.log.store import Place, StoreFullError
+
+Condition = Callable[[], Awaitable[bool]]
 
 _TELL_S = 1.0
 _POLL_S = 0.25
@@ -69,8 +71,9 @@ class AnswerExchange:
         """
         self._in_touch_s: float | None = None
         """The monotonic time at which `run` was called, or `_tell` has last ended without an error.
-        It is None for a node that appends no checksums and only compares them, such as a client.
+        It is None for a node that appends no checksums, and only compares them.
         """
+        self._may_tell: Condition | None = None
         self.has_heard_erased = False
         """Whether a host has appended a checksum of its answers to erased commands, since this node
         began its latest purge with `erase`. A host that lags may do so, and such a checksum could
@@ -103,7 +106,7 @@ class AnswerExchange:
             self._told_to = max(self._told_to, told.last)
 
     def skip(self, index: int) -> None:
-        """Append no checksums up to a replayed entry, because no caller has got those answers."""
+        """Append no checksums up to a replayed entry, whose caller may have got another answer."""
         self._told_to = max(self._told_to, index)
 
     def forget(self) -> None:
@@ -129,11 +132,13 @@ class AnswerExchange:
         self.difference = difference
         self._membership.show_difference(difference)
 
-    def run(self) -> Coroutine[None, None, None]:
+    def run(self, may_tell: Condition | None = None) -> Coroutine[None, None, None]:
         """Return a coroutine that appends the checksums of new answers every second.
 
-        The node calls this once it has caught up with the log.
+        The node calls this once it has caught up with the log. With `may_tell`, checksums are
+        appended only while that holds.
         """
+        self._may_tell = may_tell
         # This is set here and not in the coroutine, because the node may stop before the coroutine
         # begins. `finish` appends the last checksums only if this is set.
         self._in_touch_s = time.monotonic()
@@ -164,7 +169,8 @@ class AnswerExchange:
             if time.monotonic() > self._in_touch_s + _STALE_S and self._untold():
                 # Catch up first, to learn whether a purge has erased these commands meanwhile.
                 await self._follower.read_barrier()
-            if untold := self._untold():
+            is_wanted = self._untold() and (self._may_tell is None or await self._may_tell())
+            if is_wanted and (untold := self._untold()):
                 with suppress(StoreFullError):
                     await self._appender.offer(pack_answers(untold))
                     self._told_to = max(self._told_to, untold[-1].last)

@@ -85,13 +85,21 @@ class Disputes:
         if own is None or rival.node in exchange.votes.outvoted:
             exchange.differences.remove(rival)
         elif self._has_vote and not self._guard.has_replayed(rival):
-            await exchange.vote(own, rival)
+            await self._dispute(own, rival)
         elif not await self._hosts_begin_a_vote():
             # This node has answered none of a host's callers, so it stops only itself.
             if not self._has_vote:
                 raise refusals.differing_client(own, {rival}, self._log.last_log_id)
             await self._guard.confirm()
             exchange.votes.hold_at_undecided()
+
+    async def _dispute(self, own: Told, rival: Told) -> None:
+        """Append the first vote; a client's checksum counts for no side."""
+        if rival.node in self._log.duties():
+            await self._exchange.vote(own, rival)
+        else:
+            await self._exchange.vote(own)
+            self._exchange.votes.outvoted.add(rival.node)
 
     async def _hosts_begin_a_vote(self) -> bool:
         """Tell whether the hosts differ among themselves; this node applies nothing meanwhile."""
@@ -154,8 +162,10 @@ class Disputes:
         self._exchange.show_difference(dispute)
         logger.error(
             "%s. This host is in the majority, so it serves on, and publishes its state. The "
-            "others stop, and load that state at their next start. Find out why they differ: a "
-            "rule may have changed without a new snapshot_format, or apply is not deterministic",
+            "others stop, and load that state at their next start. But a host of 0.14.0 keeps "
+            "running; kill it, because its clean stop would publish its state. Find out why they "
+            "differ: a rule may have changed without a new snapshot_format, or apply is not "
+            "deterministic",
             dispute,
         )
 

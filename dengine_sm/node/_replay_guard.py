@@ -88,6 +88,8 @@ class ReplayGuard:
 
         first = _first_of(self._custom.differences)
         await manager.set_trusted(False)
+        if first.first <= self._custom.resumed_at and first.node:
+            raise refusals.wrong_stored_state(first, last)
         raise refusals.refused_replay(first, last)
 
     async def end_start(self) -> None:

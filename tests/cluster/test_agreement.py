@@ -67,7 +67,7 @@ def refusal_of(till):
     try:
         till.query(b"")
     except DEngineError as exc:
-        return exc if "accept_replay_until" in str(exc) else None
+        return exc if "answered a command" in str(exc) else None
     return None
 
 
@@ -90,6 +90,7 @@ def test_the_minority_stops_and_then_loads_the_state_of_the_majority(log, name, 
     assert right[1].execute(b"100") == b"99"
 
     until(lambda: all(map(is_alarmed, right)), interval_s=0.1)
+    assert "The majority publishes" in str(until(partial(refusal_of, wrong), interval_s=0.1))
     wrong.close()
 
     assert re.search(r"differently: \S+ and \S+ against \S+,", until(divergence_from_afar))

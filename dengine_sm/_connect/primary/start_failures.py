@@ -30,6 +30,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.files import is_full_disk
 from dengine_sm.node._state.failed_command import failed_command
+from dengine_sm.node._versions.refusals import OutvotedError
 
 _AFTER_LASTING_MS = 10_000
 """After a start has failed in a way that a retry would repeat, the next start waits this long.
@@ -109,7 +110,7 @@ class StartFailures:
 
         since_ms = self.gave_up_ms
         is_due = since_ms is not None and worker.clock.boot_ms() >= since_ms + _AFTER_LASTING_MS
-        if is_due and not isinstance(error, UpgradeRequiredError):
+        if is_due and not isinstance(error, UpgradeRequiredError | OutvotedError):
             self.gave_up_ms = None
 
         # This code is too old for the data, but a live process with a higher version can take over.

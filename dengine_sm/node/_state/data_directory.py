@@ -10,6 +10,7 @@ RESTORING/     exists until `[backup] auto_restore` has filled the directory; ha
 STATES         the state directories that a node created; it deletes no others
 .backup        the target of the continuous backup; see `_backup/ownership.py`
 .answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
+.state-checksums   likewise, on a shared log; see `_versions/state_answers.py`
 .options       which options of a plugin were set; see `noted_options.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
@@ -73,6 +74,7 @@ from dengine_sm.files import (
 from dengine_sm.log._embedded import is_unfinished, segment_paths
 from dengine_sm.node._state.reuse import Files, why_not_kept, why_untrusted
 from dengine_sm.node._versions.replayed_answers import ANSWERS
+from dengine_sm.node._versions.state_answers import STATE_ANSWERS
 from dengine_sm.snapshots import SnapshotStore, unknown_version
 from dengine_sm.storage._descriptors import sync_state
 
@@ -573,7 +575,7 @@ def hand_to_owner(data_dir: Path) -> None:
     digits = "[0-9]" * 20
     names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
     names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
-    for pattern in (*names, ANSWERS, OPTIONS):
+    for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:
                 with storage_errors(path, "change the owner"):

@@ -28,6 +28,10 @@ class OutvotedError(AnswersDifferError):
     """A host has no majority for its answers, so it stops."""
 
 
+class WrongStoredStateError(AnswersDifferError):
+    """A reused state has answered differently than another host; the next start rebuilds it."""
+
+
 def replay_difference(recorded: Told) -> str:
     """Describe a replay that has not given the answers with the checksum `recorded`."""
     what = f"the entry at position {recorded.first}"
@@ -50,13 +54,23 @@ def refused_replay(recorded: Told, last: LogId) -> AnswersDifferError:
     )
 
 
+def wrong_stored_state(recorded: Told, last: LogId) -> WrongStoredStateError:
+    """Return the error for a state that has got an entry wrong before its node was killed."""
+    return WrongStoredStateError(
+        f"the stored state has answered a command at {recorded.place} differently than the host "
+        f"{readable(recorded.node)}, so the next start rebuilds it",
+        log_id=LogId(last.term, recorded.first),
+    )
+
+
 def undecided_vote(disputed: Told, last: LogId) -> AnswersDifferError:
     """Return the error for a replay that meets a vote which no published snapshot covers."""
     return AnswersDifferError(
         f"hosts have answered a command at {disputed.place} differently, and no host has "
-        "published its state since. If hosts still serve, they are about to do so; then start "
-        "this host again. If all have stopped, decide which host is right, and start only that "
-        f"one, with its data directory or cache: {_accepting(last)}. The other hosts then load "
+        "published its state since. If any host still serves, accept nothing, and start this "
+        "host again when that one has published: a majority does so at once, and a host of 0.14.0 "
+        "at a clean stop. If all have stopped, decide which host is right, and start that one "
+        f"first, with its data directory or cache: {_accepting(last)}. The other hosts then load "
         "its state",
         log_id=LogId(last.term, disputed.first),
     )
@@ -67,9 +81,10 @@ def outvoted(own: Told, votes: set[Told], last: LogId, *, is_tie: bool) -> Outvo
     advice = "The majority publishes its state, which this host loads at its next start"
     if is_tie:
         advice = (
-            "No answer has a majority, so all of these hosts stop, and keep their states. Decide "
-            f"which host is right, and start that one first: {_accepting(last)}. The other hosts "
-            "then load its state"
+            "No answer has a majority, so these hosts stop, and keep their states. If a host of "
+            "0.14.0 still serves and is right, stop it cleanly, which publishes its state. "
+            f"Otherwise decide which host is right, and start that one first: {_accepting(last)}. "
+            "The other hosts then load its state"
         )
 
     return OutvotedError(
@@ -102,7 +117,7 @@ def dispute(own: Told, votes: Iterable[Told]) -> str:
 
 
 def _listed(nodes: set[str]) -> str:
-    return " and ".join(sorted(map(readable, nodes)))
+    return " and ".join(sorted(map(readable, nodes))) or "a client"
 
 
 def _accepting(last: LogId) -> str:

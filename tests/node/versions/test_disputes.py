@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 from node.answering_hosts import Store, exchange, metric_of, stopped_by_a_tie
@@ -271,3 +272,61 @@ async def test_a_host_that_ends_during_a_vote_publishes_nothing(hosts, end):
     await until_published(right[0], after=1)
 
     assert await (await hosts.start("c")).query_bytes(b"") == b"99"
+
+
+# Answers that no host has compared yet
+
+
+async def test_a_client_logs_the_checksums_of_its_answers_if_no_host_runs(hosts):
+    await (await hosts.start("host")).stop()
+    client = await hosts.start("client", Till, CLIENT)
+    await client.propose(b"100")
+    await client.stop()
+
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+        await hosts.start("host", Dearer)
+
+
+@pytest.mark.slow
+async def test_the_checksum_of_an_edited_client_stops_no_host(hosts, monkeypatch):
+    host = await hosts.start("host")
+    client = await hosts.start("client", Dearer, CLIENT)
+    monkeypatch.setattr(
+        core_of(client).snapshotter.turns, "has_other_host", AsyncMock(return_value=False)
+    )
+    await client.propose(b"100")
+
+    await client.stop()
+    await until_published(host, after=1)
+
+    assert "against a client" in host.status().divergence
+    assert await (await hosts.start("new")).query_bytes(b"") == b"99"
+
+
+async def test_a_restart_logs_the_checksums_that_a_kill_has_left_out(hosts):
+    killed = await hosts.start("a")
+    await killed.propose(b"100")
+    await crash(killed)
+
+    await exchange(await hosts.start("a"))
+
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+        await hosts.start("b", Dearer)
+
+
+@pytest.mark.parametrize("is_edited", [True, False])
+async def test_a_state_on_disk_is_compared_with_the_checksums_after_its_kill(
+    hosts, caplog, is_edited
+):
+    right = await hosts.start("a", wallet(1, Survives.KILL))
+    killed = await hosts.start(
+        "c", edited(Survives.KILL) if is_edited else wallet(1, Survives.KILL)
+    )
+    await right.propose_many([b"5000", b""])
+    await killed.wait_ready()
+    await crash(killed)
+    await right.propose(b"7")
+    await exchange(right)
+
+    assert await total(await hosts.start("c", wallet(1, Survives.KILL))) == 5007
+    assert ("rebuilding the state: a start has ended" in caplog.text) == is_edited
