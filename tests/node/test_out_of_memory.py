@@ -195,7 +195,7 @@ def test_bytes_are_malformed_only_if_the_process_has_memory(needed, expected, mo
     def loads(data, **options):
         raise caused_by_memory(cbor2.CBORDecodeError("error decoding array"))
 
-    monkeypatch.setattr(cbor2, "loads", loads)
+    monkeypatch.setattr(codec, "decode_prefix", loads)
     monkeypatch.setattr(codec, "_DECODED_PER_BYTE", needed)
 
     with pytest.raises(expected):

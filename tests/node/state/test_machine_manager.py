@@ -537,7 +537,7 @@ async def test_a_state_is_not_recorded_as_closed_if_its_stop_fails(opened, tmp_p
 async def test_a_close_releases_the_file_of_the_answers(opened):
     manager = await opened(watched(survives=Survives.NOTHING))
     answers = manager.custom.answers
-    answers.keep_only(1, LAST)
+    answers.has_note(LAST)
     assert answers._fd is not None
 
     await manager.close(manager.applied, is_sound=True)
