@@ -86,7 +86,7 @@ def test_all_problems_are_told_at_once(tmp_path: Path) -> None:
         "log: expected a table, observed 3",
         "node.require_data: expected true or false, observed '2'",
         "node: unknown name 'nme' (did you mean 'name'?); accepted: name, data_dir, require_data, "
-        "run_tasks",
+        "run_tasks, accept_replay_until",
         "server.listen: listen: expected HOST:PORT such as 127.0.0.1:9081, observed '9081'",
         "snapshot.min_log_bytes: 'min_log_bytes' must be >= 1: 0",
         "unknown name 'nod' (did you mean 'node'?); accepted: node, state_machine, log, snapshot, "

@@ -49,7 +49,11 @@ def refusal(builder, machine):
     "name", ["apply_chunk", "last_applied", "generate_snapshot_data", "apply_snapshot_from_file"]
 )
 def test_a_stub_that_the_node_needs_is_refused(builder, tmp_path, name):
-    cls = ported(Plain, StateMachine, name)
+    async def reset(self):
+        """The node needs this method of an instance too."""
+        self.__init__(tmp_path)
+
+    cls = ported(Plain, StateMachine, name, reset=reset)
 
     for machine in (cls, cls(tmp_path)):
         assert f"1 place:\n  - {name}: {STUB}" in refusal(builder, machine)
