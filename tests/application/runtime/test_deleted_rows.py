@@ -162,8 +162,9 @@ async def test_timers_resume_beside_the_timers_of_another_host(tmp_path, clock):
             clock.advance(1)
             assert await nodes[1].execute(Office.count_rings) == second
 
-        # A host passes them again if the other host's write overtakes its evaluation.
-        assert sum(engine_of(node).passed for node in nodes) < 5 * CANCELLED
+        # Each host passes them once, and again if the other host's write overtakes its evaluation,
+        # which may happen in every round. A scan from the start passes them twice in a round.
+        assert sum(engine_of(node).passed for node in nodes) <= (2 + 8) * CANCELLED
 
 
 async def test_timers_run_once_after_a_rollback_and_the_install_of_a_snapshot(start, clock):
