@@ -13,13 +13,14 @@ from enum import StrEnum
 from functools import partial
 from itertools import count
 from pathlib import Path
+from typing import Annotated
 from uuid import UUID, uuid4
 
 import attrs
 import pytest
 from conformance.shop import NewShop, Shop
 
-from dengine_sm import Machine, Rejected, Survives, Timer, command, cron
+from dengine_sm import Machine, Rejected, Secret, Survives, Timer, command, cron
 from dengine_sm.application import Application
 from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import MachineTests, StateMachineTests
@@ -204,6 +205,10 @@ class FailsLater(Machine):
             raise KeyError(order)
 
 
+class FailsLaterWithASecret(FailsLater, version=2):
+    password: Annotated[str, Secret] = ""
+
+
 @pytest.fixture
 def findings(tmp_path):
     """Return a function that runs a check which must fail, and returns its message."""
@@ -229,6 +234,7 @@ def findings(tmp_path):
             FailsLater,
             r"scheduled end\(\)\n.*\n.*:\d+: KeyError: 'rare'(.|\n)*begin\(\)\n +wait 1 second\n",
         ),
+        (FailsLaterWithASecret, r"scheduled end\(\)\n.*\n.*:\d+: KeyError\n"),
     ],
 )
 def test_names_the_line_that_fails(findings, machine, message) -> None:
