@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 from typing import TypeAlias
 
@@ -44,7 +44,7 @@ def declared_marks(newest: MachineClass) -> Marks:
     return frozenset(marks)
 
 
-def marks_for(cls: MachineClass, rows: Rows) -> Marks:
+def marks_for(cls: MachineClass, rows: Rows | Mapping[bytes, bytes | None]) -> Marks:
     """Return the marks that apply when a class reads a state: its own, and the stored ones."""
     stored = rows.get(SECRETS)
     if stored is None and not declared_marks(cls):

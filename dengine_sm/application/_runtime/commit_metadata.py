@@ -60,7 +60,7 @@ class Notes:
         host of 0.14.0 removes those that its code lacks.
         """
 
-    def read_marks(self, rows: Overlay) -> None:
+    def read_marks(self, rows: Overlay | Mapping[bytes, bytes | None]) -> None:
         """Remember the marks that apply to `rows`.
 
         Call it before a deploy too, which may replace the stored name of a marked record.
