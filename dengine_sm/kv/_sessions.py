@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from dengine_sm._base.codec import decode_prefix
-from dengine_sm.kv._machine import KeyValueStateMachine
 from dengine_sm.kv._state import LEASE, lease_bytes
+
+if TYPE_CHECKING:
+    from dengine_sm.kv._machine import KeyValueStateMachine
 
 
 def last_sequences(machine: KeyValueStateMachine, session_ids: Iterable[int]) -> dict[int, int]:

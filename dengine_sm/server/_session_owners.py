@@ -19,8 +19,10 @@ from collections.abc import Callable, Collection, Sequence
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
+from dengine_sm import kv
 from dengine_sm._base.call_format import GUARDED_SESSION, names_machine
 from dengine_sm._base.codec import encode, split_first
+from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import awaited
 from dengine_sm._capabilities import Capabilities
@@ -30,7 +32,6 @@ from dengine_sm.contract import ApplyResult, Outcome, ReadConsistency
 from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown
 from dengine_sm.kv import (
     InSession,
-    KeyValueStateMachine,
     OpenSession,
     Transaction,
     decode_command,
@@ -91,8 +92,10 @@ def guarded(node: Node, access: Access, method: str, run: Run) -> Run:
 def _apply_commands(
     node: Node, caller: _Caller, request: node_pb.ApplyCommandsRequest, run: Callable[[], Any]
 ) -> Any:
-    machine = core_of(node).running().machine
-    if isinstance(machine, KeyValueStateMachine):
+    core = core_of(node)
+    machine = core.running().machine
+    # The kind is tested first, so that no other machine's server imports the key-value store.
+    if core.traits.kind is MachineKind.KEY_VALUE and isinstance(machine, kv.KeyValueStateMachine):
         starts = (_OPEN_SESSION, _IN_SESSION)
         if any(command.startswith(starts) for command in request.commands):
             return _apply_to_keys(node, caller, request, run)
