@@ -58,7 +58,7 @@ from dengine_sm.log._answer_comparison import (
     checksums_of,
 )
 from dengine_sm.log._version_entries import split_by_version
-from dengine_sm.node._state.carried_files import write_notes
+from dengine_sm.node._state.carried_files import read_ranges, write_notes
 from dengine_sm.node._state.failed_command import FailedCommand
 from dengine_sm.node._state.noted_options import require_options_to_replay
 from dengine_sm.node._state.session_table import SessionTable
@@ -300,6 +300,8 @@ class _Replay:
         self._found = Replayed()
         self._notes: StoredNotes | None = None
         """The recorded answers; None for a shared log, whose checksums `_comparison` gets."""
+        self._has_ranges = isinstance(self._history, OnServers)
+        """Whether the history has checksums of hosts, as a directory from a shared log may have."""
         self._earlier_ends: dict[str, int] = {}
         """The last log index of each earlier version whose commands were replayed, oldest first."""
         self._may_omit = Capabilities.of(source.sample(), source.name).limit_answers is not None
@@ -375,6 +377,9 @@ class _Replay:
                 yield from history.blocks(start)
         elif isinstance(history, InDirectory):
             self._read_notes(history.path)
+            for told in read_ranges(history.path):
+                self._has_ranges = True
+                self._comparison.hear(told)
             yield from history.blocks(start)
 
     def _add_notes(self, notes: bytes) -> None:
@@ -417,7 +422,7 @@ class _Replay:
                         index, index, recorded_answer, True, ""
                     )
 
-        if self._notes is None:
+        if self._has_ranges:
             self._comparison.add(entries.first_index, entries.payloads, answers)
 
     def _note_range(self, told: Told, is_equal: bool) -> None:

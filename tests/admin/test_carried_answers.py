@@ -63,6 +63,9 @@ async def test_a_directory_from_a_shared_log_refuses_other_rules(url, way):
             await cli_async("restore", first, "--until", last, "--target", "new")
 
     assert read_ranges(Path("new"))[-1].last == last
+    verify = "verify", "--replay", "--target", "new", "--machine"
+    await cli_async(*verify, "support.tills:Dearer", code=1)
+    await cli_async(*verify, "support.tills:Till")
     with pytest.raises(DEngineError, match="accept_replay_until"):
         await total_in("new", Dearer)
     assert await total_in("new", Till) == 103
