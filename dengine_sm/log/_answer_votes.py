@@ -32,8 +32,8 @@ class Votes:
         self.undecided: list[Vote] = []
         self.held_at: float = math.inf
         """The log index after which the node applies nothing until it has decided."""
-        self.outvoted: set[str] = set()
-        """The hosts that have lost against this node's answers."""
+        self.outvoted: dict[str, int] = {}
+        """For each node that has lost against this one, the log index at which that vote began."""
         self._heard: set[Told] = set()
 
     def hear(self, vote: Vote) -> None:
@@ -49,6 +49,10 @@ class Votes:
     def on(self, disputed: Told) -> set[Told]:
         """Return all votes on the range of `disputed`, also those that were already counted."""
         return {told for told in self._heard if _is_same_range(told, disputed)}
+
+    def is_settled(self, told: Told) -> bool:
+        """Tell whether a checksum is about answers from before a vote that its node has lost."""
+        return told.last <= self.outvoted.get(told.node, 0)
 
     def close(self, disputed: Told) -> None:
         """Count the votes on the range of `disputed` as decided."""

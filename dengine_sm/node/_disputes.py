@@ -82,7 +82,7 @@ class Disputes:
             return
 
         own = exchange.own_checksum(rival)
-        if own is None or rival.node in exchange.votes.outvoted:
+        if own is None or exchange.votes.is_settled(rival):
             exchange.differences.remove(rival)
         elif self._has_vote and not self._guard.has_replayed(rival):
             await self._dispute(own, rival)
@@ -99,7 +99,7 @@ class Disputes:
             await self._exchange.vote(own, rival)
         else:
             await self._exchange.vote(own)
-            self._exchange.votes.outvoted.add(rival.node)
+            self._exchange.votes.outvoted[rival.node] = self._log.last_log_id.index
 
     async def _hosts_begin_a_vote(self) -> bool:
         """Tell whether the hosts differ among themselves; this node applies nothing meanwhile."""
@@ -134,7 +134,7 @@ class Disputes:
                 raise refusals.differing_client(own, cast, self._log.last_log_id)
             raise refusals.outvoted(own, cast, self._log.last_log_id, is_tie=winner is None)
 
-        votes.outvoted |= {told.node for told in cast if told.checksum != winner}
+        votes.outvoted |= {told.node: vote.after for told in cast if told.checksum != winner}
         votes.close(own)
         if self._has_vote:
             self._report(refusals.dispute(own, cast))
@@ -163,9 +163,9 @@ class Disputes:
         logger.error(
             "%s. This host is in the majority, so it serves on, and publishes its state. The "
             "others stop, and load that state at their next start. But a host of 0.14.0 keeps "
-            "running; kill it, because its clean stop would publish its state. Find out why they "
-            "differ: a rule may have changed without a new snapshot_format, or apply is not "
-            "deterministic",
+            "running, and causes further votes; kill it, because its clean stop would publish its "
+            "state. Find out why they differ: a rule may have changed without a new "
+            "snapshot_format, or apply is not deterministic",
             dispute,
         )
 

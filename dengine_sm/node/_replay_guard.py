@@ -90,7 +90,7 @@ class ReplayGuard:
         await manager.set_trusted(False)
         if first.first <= self._custom.resumed_at and first.node:
             raise refusals.wrong_stored_state(first, last)
-        raise refusals.refused_replay(first, last)
+        raise refusals.refused_replay(first, last, is_shared=manager.log.is_shared)
 
     async def end_start(self) -> None:
         """Confirm the replay of a start for the last time; raise as `confirm` does."""

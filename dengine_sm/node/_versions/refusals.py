@@ -38,16 +38,24 @@ def replay_difference(recorded: Told) -> str:
     if recorded.first < recorded.last:
         what = f"one of the entries at positions {recorded.first} to {recorded.last}"
 
-    than = f"the host {readable(recorded.node)} gave" if recorded.node else "its caller got"
+    than = f"the node {readable(recorded.node)} gave" if recorded.node else "its caller got"
     return f"the replay of {what} gave another answer than {than}"
 
 
-def refused_replay(recorded: Told, last: LogId) -> AnswersDifferError:
+def refused_replay(recorded: Told, last: LogId, *, is_shared: bool) -> AnswersDifferError:
     """Return the error for a replay with another answer; `last` is the log's last entry."""
+    beside_hosts = ""
+    if is_shared:
+        beside_hosts = (
+            "If a host with the right code still serves, accept nothing: run 'dengine-sm snapshot' "
+            "against that host, and start this one again. "
+        )
+
     return AnswersDifferError(
         f"{replay_difference(recorded)}, so that state is neither served nor saved, and nothing is "
-        f"lost. {_CAUSES}. To keep every acknowledged command, start the earlier code and options "
-        "once, and stop them cleanly; their snapshot makes the replay unnecessary. If 0.14.0 or "
+        f"lost. {_CAUSES}. {beside_hosts}To keep every acknowledged command, start the earlier "
+        "code and options once, and stop them cleanly; their snapshot makes the replay "
+        "unnecessary, so correct their save first if they log that it was discarded. If 0.14.0 or "
         "an earlier release has replayed these commands with other code, perhaps no code matches "
         f"all recorded answers. To go on with the replayed state instead, {_accepting(last)}",
         log_id=LogId(last.term, recorded.first),

@@ -8,10 +8,10 @@ import pytest
 from node.answering_hosts import Store, exchange, metric_of, stopped_by_a_tie
 from node.answering_hosts import hosts as hosts
 from support.polling import until_async
-from support.tills import Dearer, Till
+from support.tills import Dearer, Raised, Till
 from support.wallets import crash, total, wallet
 
-from dengine_sm import DEngineError, StateDivergenceError, Survives
+from dengine_sm import DEngineError, StateDivergenceError, Survives, UpgradeRequiredError
 from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import winner_of
@@ -20,6 +20,7 @@ from dengine_sm.log.store import Record, StoreUnavailableError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 from dengine_sm.node._state.data_directory import DIVERGED
+from dengine_sm.node._versions.state_answers import STATE_ANSWERS
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -180,20 +181,66 @@ async def test_an_edited_host_beside_hosts_that_never_vote_stops_only_itself(hos
 
 
 @pytest.mark.slow
-async def test_an_outvoted_host_that_never_stops_causes_one_vote(hosts):
+async def test_an_outvoted_host_that_never_stops_leaves_a_log_that_starts(hosts):
     right = [await hosts.start(name) for name in "ab"]
     wrong = as_last_release(await hosts.start("c", Dearer))
     await wrong.propose(b"100")
     await exchange(wrong)
     await until_published(right[0], after=1)
-    votes = hosts.told("votes/1")
 
-    await wrong.propose(b"100")
+    later = await wrong.propose(b"100")
     await exchange(wrong, *right)
-    await asyncio.sleep(10)
+    await until_published(right[0], after=later.index)
 
-    assert hosts.told("votes/1") == votes
-    assert await right[0].query_bytes(b"") == b"198"
+    for node in (*right, await hosts.start("new")):
+        assert await node.query_bytes(b"") == b"198"
+
+
+@pytest.mark.slow
+async def test_a_host_that_has_lost_once_can_lose_again(hosts):
+    right = [await hosts.start(name) for name in "ab"]
+    wrong = await hosts.start("c", Dearer)
+    await wrong.propose(b"100")
+    await exchange(wrong)
+    await outvoted(wrong)
+    await until_published(right[0], after=1)
+
+    wrong = await hosts.start("c", Dearer)
+    later = await wrong.propose(b"100")
+    await wrong.stop()
+    await until_published(right[0], after=later.index)
+
+    assert await (await hosts.start("c")).query_bytes(b"") == b"198"
+
+
+@pytest.mark.slow
+async def test_a_snapshot_of_the_others_lets_a_killed_edited_host_start(hosts):
+    right, wrong = await hosts.start("a"), await hosts.start("c", Dearer)
+    await wrong.propose(b"100")
+    await crash(wrong)
+    await exchange(right)
+    with pytest.raises(StateDivergenceError, match="accept nothing: run 'dengine-sm snapshot'"):
+        await hosts.start("c")
+
+    await right.take_snapshot()
+
+    assert await (await hosts.start("c")).query_bytes(b"") == b"99"
+
+
+async def test_a_snapshot_of_the_empty_log_does_not_hide_its_version(hosts):
+    class KeepsTheOldRule(Raised):
+        fee = property(lambda self: 1 if self.entry.format == Till.snapshot_format else 10)
+
+    old = await hosts.start("old")
+    await old.take_snapshot()
+    await old.propose(b"100")
+    await exchange(old)
+
+    new = await hosts.start("new", KeepsTheOldRule)
+
+    assert await new.query_bytes(b"") == b"99"
+    with pytest.raises(UpgradeRequiredError):
+        await old.wait_stopped()
 
 
 @pytest.mark.slow
@@ -301,6 +348,33 @@ async def test_the_checksum_of_an_edited_client_stops_no_host(hosts, monkeypatch
 
     assert "against a client" in host.status().divergence
     assert await (await hosts.start("new")).query_bytes(b"") == b"99"
+
+
+@pytest.mark.slow
+async def test_a_client_that_accepts_a_replay_leaves_the_way_back_open(hosts):
+    host = await hosts.start("host")
+    await host.propose(b"100")
+    await exchange(host)
+    await crash(host)
+    await asyncio.sleep(20)
+
+    client = await hosts.start("client", Dearer, CLIENT, accept=1)
+    await client.propose(b"100")
+    await client.stop()
+
+    assert await (await hosts.start("host")).query_bytes(b"") == b"198"
+
+
+async def test_a_machine_in_memory_deletes_the_checksums_of_its_earlier_state(hosts):
+    on_disk = await hosts.start("a", wallet(1, Survives.KILL))
+    await on_disk.propose(b"5000")
+    await crash(on_disk)
+    checksums = hosts.directory / "a" / STATE_ANSWERS
+    assert checksums.exists()
+
+    await hosts.start("a", wallet(1))
+
+    assert not checksums.exists()
 
 
 async def test_a_restart_logs_the_checksums_that_a_kill_has_left_out(hosts):
