@@ -390,8 +390,10 @@ def wallet_releases():
     )
     first = re.search(r"```python\n(.*?)```", written, re.S)[1]
     limited = re.search(r"class LimitedWallet.*?\n\n\n", changed, re.S)[0]
-    third = edited(first, '"wallet/1"', '"wallet/3"; readable_formats = "wallet/1", "wallet/2"')
-    return first, f"{first}{limited}Wallet = LimitedWallet\n", third
+    restored = re.search(r"class RestoredWallet.*?\n\n\n", changed, re.S)[0]
+    second = f"import json\n{first}{limited}Wallet = LimitedWallet\n"
+    third = f"import json\n{first}{restored}Wallet = RestoredWallet\n"
+    return first, second, third
 
 
 @pytest.mark.slow
@@ -423,7 +425,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
             for service.step, code, booted in ("deploy", second, 4), ("rollback", third, 6):
                 release("wallet", code)
                 guide.run("verify --target monday")
-                guide.run(replay, 7)
+                guide.run(replay)
                 guide.run("kill")
                 service.wait_for_workers(booted)
                 service.wait_for_orders()
