@@ -52,3 +52,36 @@ def test_each_new_table_gets_the_grants_of_its_source_also_over_two_deploys(post
         ("open3", True, True, False),
         ("rows3", True, True, True),
     ]
+
+
+@pytest.mark.parametrize("sees_both", [True, False])
+def test_an_existing_table_keeps_only_what_its_source_granted_too(postgres, data, sees_both):
+    role = f"analyst_{secrets.token_hex(4)}"
+    schema = postgres.schema
+    served(shop("open: dict[int, int]; closed: dict[int, int]"), data, "self.closed[1] = 1")
+    postgres.once(data)
+    postgres.sql(
+        f"CREATE ROLE {role}",
+        f"ALTER DEFAULT PRIVILEGES IN SCHEMA {schema} GRANT SELECT ON TABLES TO {role}",
+        f"GRANT SELECT, DELETE ON {schema}.open TO {role}",
+    )
+
+    def may(privilege, table):
+        query = f"SELECT has_table_privilege('{role}', '{schema}.{table}', '{privilege}')"
+        return postgres.sql(query) == [(True,)]
+
+    names = "open", "closed", "open2", "closed2"
+    served(shop("; ".join(f"{name}: dict[int, int]" for name in names)), data)
+    if sees_both:
+        postgres.once(data)
+    served(moving(open2="open", closed2="closed"), data)
+    postgres.once(data)
+
+    assert may("SELECT", "open2") and not may("SELECT", "closed2")
+    assert may("DELETE", "open2") != sees_both
+
+    postgres.sql(f"GRANT SELECT ON {schema}.closed2 TO {role}")
+    served(moving(open3="open2", closed3="closed2"), data)
+    postgres.once(data)
+
+    assert may("SELECT", "closed3")

@@ -95,7 +95,7 @@ class Database(Protocol):
         """
 
     def inherit_grants(self, table: str, sources: Sequence[str]) -> None:
-        """Give a new table only the grants that all the tables in `sources` have."""
+        """Give a table only the grants that all `sources` have, which may include itself."""
 
     def retype(self, table: str, column: str, old: str, new: str) -> None:
         """Change a column's type, and delete all rows; the user's own SQL objects stay."""

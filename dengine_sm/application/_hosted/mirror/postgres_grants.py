@@ -1,4 +1,4 @@
-"""Gives a new table in PostgreSQL the grants of the tables that it replaces."""
+"""Gives a table in PostgreSQL the grants of the tables that it replaces."""
 
 from __future__ import annotations
 
@@ -29,16 +29,16 @@ class _Grant(NamedTuple):
 
 
 def inherit(database: Database, table: str, sources: Sequence[str]) -> None:
-    """Replace the default privileges of a new table with the grants that all `sources` have.
+    """Replace the grants of a table with those that all `sources` have, which may include itself.
 
     If a source has row security, the table gets it too, without a policy. So it shows no row until
     the user has written the policies for its columns.
     """
     name = database.qualified(table)
-    for role in {grant.role for grant in _grants_on(database, table)}:
-        database.run(f"REVOKE ALL ON {name} FROM {role}")
-
     of_sources = [_grants_on(database, source) for source in sources]
+    for role in {grant.role for grant in _grants_on(database, table)}:
+        database.run(f"REVOKE ALL ON {name} FROM {role} CASCADE")
+
     columns = {"", *database.columns(table)}
     for grant in sorted(set().union(*of_sources)):
         if grant.column in columns and all(_covers(grants, grant) for grants in of_sources):
@@ -47,7 +47,8 @@ def inherit(database: Database, table: str, sources: Sequence[str]) -> None:
             database.run(f"GRANT {grant.privilege} {limit} ON {name} TO {grant.role} {option}")
 
     if any(database.run(_HAS_ROW_SECURITY, database.qualified(source)) for source in sources):
-        database.run(f"ALTER TABLE {name} ENABLE ROW LEVEL SECURITY")
+        with database.altering(table):
+            database.run(f"ALTER TABLE {name} ENABLE ROW LEVEL SECURITY")
 
 
 def _grants_on(database: Database, table: str) -> set[_Grant]:

@@ -5,7 +5,7 @@ The *user's objects* are the views, indexes, triggers and constraints that the u
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import TypeAlias
+from typing import NamedTuple
 
 from dengine_sm._base.progress import ProgressLog
 from dengine_sm._base.sql_names import quoted
@@ -16,11 +16,17 @@ from dengine_sm.application._hosted.mirror.tables import MirroredField, NewColum
 from dengine_sm.application._hosted.mirror.warning import Topic
 from dengine_sm.errors import ConfigError
 
-Sources: TypeAlias = Mapping[str, Sequence[str]]
-"""For each field that migrations have added, the fields that they have read."""
-
 _SHORT_KEY = 200
 """A key of this many characters is never too long for a B-tree of PostgreSQL, even as `jsonb`."""
+
+
+class Sources(NamedTuple):
+    """The fields from which migrations have filled other fields, by the filled field."""
+
+    added: Mapping[str, Sequence[str]]
+    """For a field that a migration has added, the fields that it has read."""
+    merged: Mapping[str, Sequence[str]]
+    """For a field that existed before, the removed fields that were moved into it."""
 
 
 class _RefusedRowError(Exception):
@@ -180,28 +186,46 @@ class Writer:
                 # existing one only in case.
                 self.drop_unused(fields)
 
-            new_fields = [field for field in fields if field.table not in details.tables]
+            limits = self._limits_of_grants(fields, sources)
             self._fill(fields, retyped)
-            for field in new_fields:
-                if replaced := self._replaced_tables(field.field.name, sources):
-                    database.inherit_grants(field.table, replaced)
+            for table, others in limits.items():
+                database.inherit_grants(table, others)
 
             if database.altering_blocks_readers:
                 self.drop_unused(fields)
             details.orders = {field.field.name: field.order for field in fields}
             details.must_copy = ""
 
-    def _replaced_tables(self, field_name: str, sources: Sources) -> list[str]:
-        """Name the tables of the previous copy from which migrations have filled a field."""
+    def _limits_of_grants(
+        self, fields: Sequence[MirroredField], sources: Sources
+    ) -> dict[str, list[str]]:
+        """For each table that migrations have filled, name the tables whose grants it may share.
+
+        An existing table counts itself, and is limited only in the copy that drops its source.
+        """
+        kept = {field.table for field in fields}
+        limits = {}
+        for field in fields:
+            name = field.field.name
+            merged = sources.merged.get(name, ())
+            if field.table not in self._copy.details.tables:
+                if tables := self._tables_behind([*sources.added.get(name, ()), *merged], sources):
+                    limits[field.table] = tables
+            elif dropped := {*self._tables_behind(merged, sources)} - kept:
+                limits[field.table] = [field.table, *sorted(dropped)]
+        return limits
+
+    def _tables_behind(self, field_names: Sequence[str], sources: Sources) -> list[str]:
+        """Name the tables of the previous copy that have the rows of some fields."""
         details = self._copy.details
         names = self._database.names([ABOUT, *details.orders], of_tables=True)[1:]
         tables = dict(zip(details.orders, names, strict=True))
 
         # The mirror may have missed some deploys, so a source without a table stands for its own.
-        reached = [*sources.get(field_name, ())]
+        reached = [*field_names]
         for name in reached:
-            if name not in tables:
-                reached += [source for source in sources.get(name, ()) if source not in reached]
+            earlier = () if name in tables else sources.added.get(name, ())
+            reached += {*earlier, *sources.merged.get(name, ())} - {*reached}
         return [tables[name] for name in reached if tables.get(name) in details.tables]
 
     def _fill(self, fields: Sequence[MirroredField], retyped: Sequence[MirroredField]) -> None:

@@ -1,16 +1,17 @@
-"""Refuses a migration that moves a secret to a place where it is not masked.
+"""Refuses a migration or converter that moves a secret to a place where it is not masked.
 
-A place is *marked* if `Secret` or a secret type declares it secret, so that tools mask its values.
+The declarations decide; see `secret_places.py`. A migration can also copy a secret that it keeps,
+or that it reads from `self`, so its results are searched for the texts of secrets too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from functools import cache, partial
-from itertools import chain
-from typing import Any, NamedTuple
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import chain, islice, pairwise
+from typing import Any, TypeAlias
 
-from dengine_sm.application._model.definition import MachineClass
+from dengine_sm.application._model.definition import Field, MachineClass
 from dengine_sm.application._model.marks import marks_for
 from dengine_sm.application._model.migration_methods import Migration
 from dengine_sm.application._model.schema_reader import (
@@ -23,161 +24,160 @@ from dengine_sm.application._model.schema_reader import (
 from dengine_sm.application._model.timer_records import CommandSignature, TimerCall
 from dengine_sm.application._model.timers import Timers
 from dengine_sm.application._runtime.migrations.run import MigrationRun
-from dengine_sm.application._types.pydantic_support import is_secret
+from dengine_sm.application._runtime.migrations.secret_places import (
+    Place,
+    lacking_marks,
+    places_in,
+    secret_kinds,
+)
 from dengine_sm.application._types.record_fields import fields_at, types_at
 from dengine_sm.application._types.shapes import RecordShape, ScalarShape, Shape, parse_shape
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
-_SHORTEST_PART = 6
-"""A shorter secret may be a part of another text by chance, which only causes a warning."""
-_LONG_NUMBER = 10**7
-"""The smallest integer whose digits are searched for secrets.
+_Text: TypeAlias = tuple[Place, str]
+"""A scalar as case-folded text, with its place."""
 
-A smaller number would often contain the digits of some short secret by chance.
-"""
+_SHORTEST_SECRET = 8
+"""A large table may have most shorter texts by chance, so these are not searched for."""
+_LEAST_EVIDENCE = 16
+"""How many characters the found secrets need in all; a single word may match by chance."""
+_SAMPLE = 1000
+"""How many secrets of each field are searched for."""
 
-
-class _Leaf(NamedTuple):
-    """A scalar within an item of a field."""
-
-    field: str
-    is_in_key: bool
-    path: tuple[str, ...]
-    is_marked: bool = False
-    kind: str = ""
-    data: object = None
-
-    @property
-    def place(self) -> str:
-        return f"the keys of {self.field}" if self.is_in_key else ".".join([self.field, *self.path])
+_MIGRATION_ADVICE = (
+    "If it gets no secret, leave the secret out of `old` with __dropped__, or fill that place "
+    "with a command instead"
+)
+_CONVERTER_ADVICE = (
+    "If it gets no secret, give it a name that no secret has, and drop or merge secrets in a "
+    "further version that changes nothing else"
+)
 
 
-class SecretLeaks:
-    """Compares the state before and after a deploy, to see where the secrets have gone."""
+def refuse_leaking_converters(versions: Sequence[MachineClass], before: Rows) -> None:
+    """Raise `ConversionFailed` if a converter would move a secret to an unmarked place.
+
+    `versions` has the version that is in force, and then those that the deploy brings.
+    """
+    if not (marks := marks_for(versions[-1], before)):
+        return
+
+    kinds = secret_kinds(versions[-1])
+
+    def places_of(field: Field) -> list[Place]:
+        shape = marked(field.types[-1].graph({}), marks, field.stored_as)
+        return [*places_in(Place(field.stored_as), shape, kinds)]
+
+    for earlier, cls in pairwise(versions):
+        for name in cls.converters:
+            old = places_of(earlier.fields[name])
+            secrets = [place for place in old if place.is_marked]
+            places = lacking_marks(secrets, old, places_of(cls.fields[name]))
+            _refuse(f"convert_{name}", name, places, _CONVERTER_ADVICE)
+
+
+def refuse_leaking_migrations(
+    runs: Sequence[MigrationRun], cls: MachineClass, before: Rows, after: Rows
+) -> None:
+    """Raise `ConversionFailed` if any migration has moved a secret to an unmarked place."""
+    deploy = _Deploy(cls, before, after)
+    for run in runs:
+        method = run.method
+        _refuse(method.name, method.source, deploy.unmarked_fills(method), _MIGRATION_ADVICE)
+        for source, places in deploy.copies(run.used, run.counts.written):
+            _refuse(method.name, source, places, "Or store something else there")
+
+
+def _refuse(function: str, source: str, places: Collection[str], advice: str) -> None:
+    if places:
+        problem = (
+            f"{function}: would move a Secret of {source} to {' and '.join(sorted(places))}, "
+            f"where tools show it; mark that with Secret. {advice}"
+        )
+        raise ConversionFailed.of([problem])
+
+
+class _Deploy:
+    """Compares the state before and after the migrations, to see where the secrets have gone."""
 
     def __init__(self, cls: MachineClass, before: Rows, after: Rows) -> None:
         self._marks = marks = marks_for(cls, before)
+        self._kinds = secret_kinds(cls)
         self._timers = Timers(Overlay(after))
         self._first_timer = Timers(Overlay(before)).count() + 1
         self._before = fields_in(before, marks)
         self._after = fields_in(after, marks)
 
-        types = [type_ for field in cls.fields.values() for type_ in field.types]
-        types += [type_ for method in cls.__migration_methods__ for type_ in method.types]
-        parts = [part for type_ in types for part in type_.reachable()]
-        self._secret_kinds = {
-            part.kind for part in parts if not part.parts and any(map(is_secret, part.classes))
-        }
+    # Declarations
 
-    def refuse(self, method: Migration, written: Collection[str]) -> None:
-        """Raise `ConversionFailed` if a migration has moved a secret to an unmarked place.
-
-        `written` names the fields that it has changed.
-        """
-        places = self._unmarked_fills(method) or self._leaks(method, written, _SHORTEST_PART)
-        if places:
-            problem = (
-                f"{method.name}: would move a Secret of {method.source} to "
-                f"{' and '.join(sorted(places))}, where tools show it; mark that with Secret, or "
-                "leave the secret out of `old`"
-            )
-            raise ConversionFailed.of([problem])
-
-    def warnings(self, method: Migration, written: Collection[str]) -> list[str]:
-        """Return a warning if a migration that was not refused may still move a secret."""
-        text = (
-            f"{method.name} reads a Secret of {method.source}; mark each field that gets its values"
-        )
-        if leaks := self._leaks(method, written, shortest_part=1):
-            return [f"{text}, such as {' and '.join(sorted(leaks))}"]
-
-        # A secret that the method has changed, or that is no text, cannot be searched for.
-        new_places = [place for name in written for place in self._places(self._after[name])]
-        is_marked_somewhere = any(place.is_marked for place in new_places)
-        are_texts = all(map(self._is_text, self._secrets_read_by(method)))
-        return [] if not written or (is_marked_somewhere and are_texts) else [text]
-
-    def _unmarked_fills(self, method: Migration) -> set[str]:
-        """Return the places in `fills` that get a secret by their declaration, whatever the data.
-
-        Those are all places if none has a mark. Otherwise they are the unmarked parts that have the
-        position of a secret within the removed field.
-        """
+    def unmarked_fills(self, method: Migration) -> set[str]:
+        """Name the places in `fills` that need a mark for a secret of the removed field."""
         source = self._before[method.source]
-        depth = len(method.path)
-        moved = {
-            (place.is_in_key, place.path[depth:])
-            for place in self._places(source, method.path)
-            if self._is_secret_input(method, place.is_in_key, place.path, place.is_marked)
-        }
+        removed = self._places(source, method.path)
+        secrets = [place for place in removed if _is_secret_input(method, place)]
+        if not secrets:
+            return set()
 
-        filled = [
-            (place, (place.is_in_key, place.path[len(path) :]))
+        places = [
+            place
             for name, *path in (fill.split(".") for fill in method.fills)
-            if moved and name in self._after
+            if name in self._after
             for place in self._places(self._after[name], path)
         ]
-        if filled and not any(place.is_marked for place, _ in filled):
-            return {*method.fills}
+        old = [place for place in self._places(source) if not _is_secret_input(method, place)]
+        return lacking_marks(secrets, old, places)
 
-        # A mark at another position may be that of the secret, as when a key becomes a value.
-        marked_positions = {position for place, position in filled if place.is_marked}
-        if marked_positions - moved:
-            return set()
-        return {place.place for place, position in filled if position in moved - marked_positions}
-
-    def _places(self, field: StoredField, within: Sequence[str] = ()) -> Iterator[_Leaf]:
-        """Yield the places of a field's scalars, without data; only those at the path `within`."""
+    def _places(self, field: StoredField, within: Sequence[str] = ()) -> Iterator[Place]:
+        """Yield the places of a field; only those at the path `within`."""
         if field.key_shape and field.kind != "list" and not within:
-            yield from self._places_in(_Leaf(field.name, True, ()), field.key_shape, ())
-        for place in self._places_in(_Leaf(field.name, False, ()), field.shape, ()):
+            yield from places_in(Place(field.name, is_in_key=True), field.key_shape, self._kinds)
+        for place in places_in(Place(field.name, depth=len(within)), field.shape, self._kinds):
             if place.path[: len(within)] == (*within,):
                 yield place
 
-    def _places_in(self, at: _Leaf, shape: Shape, outer: Sequence[Shape]) -> Iterator[_Leaf]:
-        if is_marked(shape) or shape.kind in self._secret_kinds:
-            at = at._replace(is_marked=True)
-        if any(shape is other for other in outer):  # a type that contains itself
+    # Texts
+
+    def copies(
+        self, used: Collection[str], written: Collection[str]
+    ) -> Iterator[tuple[str, set[str]]]:
+        """Yield each of the fields `used` whose secrets were copied, with the unmarked places.
+
+        A place counts only if it has got most of the secrets of one marked place, so that no single
+        value decides. A secret that an unmarked value had before does not count.
+        """
+        old = [self._before[name] for name in sorted(self._before.keys() & {*used, *written})]
+        samples = self._samples(old) if self._marks else {}
+        if not (secrets := set().union(*samples.values())):
             return
 
-        if isinstance(shape, RecordShape):
-            for key, part in shape.fields.items():
-                yield from self._places_in(at._replace(path=(*at.path, key)), part, [*outer, shape])
-        elif isinstance(shape, ScalarShape):
-            yield at
-        else:
-            for part in shape.inner():
-                yield from self._places_in(at, part, [*outer, shape])
+        new = chain(self._timer_arguments(), *(self._texts(self._after[name]) for name in written))
+        found = _found_in(new, secrets)
+        if not found:
+            return
 
-    def _is_text(self, secret: _Leaf) -> bool:
-        return secret.kind in ("str", *self._secret_kinds)
+        public = set().union(*_found_in(chain(*map(self._texts, old)), secrets).values())
+        for source, sample in samples.items():
+            places = {place for place in found if _is_most_of(sample, found[place] - public)}
+            yield source.field, {*map(str, places)}
 
-    def _leaks(self, method: Migration, written: Collection[str], shortest_part: int) -> set[str]:
-        """Return the unmarked places that have got the text of a secret.
+    def _samples(self, fields: Iterable[StoredField]) -> dict[Place, set[str]]:
+        """Return the first secret texts of some fields, by their places."""
+        samples = defaultdict(set)
+        for field in filter(self._has_secret_texts, fields):
+            secrets = (text for text in self._texts(field) if self._is_secret_text(text[0]))
+            for place, text in islice(secrets, _SAMPLE):
+                samples[place].add(text)
+        return samples
 
-        A secret with fewer than `shortest_part` characters counts only as a whole value.
-        """
-        secrets = {*self._secrets_read_by(method)}
-        texts = {str(secret.data) for secret in secrets if self._is_text(secret)} - {""}
-        if not texts:
-            return set()
+    def _has_secret_texts(self, field: StoredField) -> bool:
+        return any(map(self._is_secret_text, self._places(field)))
 
-        names = {method.source, *written} & self._before.keys()
-        old = {leaf for name in names for leaf in self._leaves(self._before[name])}
-        public = {leaf.data for leaf in old - secrets if not leaf.is_marked}
-        lengths = {len(text) for text in texts if len(text) >= shortest_part}
+    def _is_secret_text(self, place: Place) -> bool:
+        return place.is_marked and (place.kind == "str" or place.kind in self._kinds)
 
-        new = chain(self._timer_arguments(), *(self._leaves(self._after[name]) for name in written))
-        return {
-            leaf.place
-            for leaf in new
-            if not (leaf.is_marked or leaf in old or leaf.data in public)
-            and (leaf.data in texts or _contains(leaf.data, texts, lengths))
-        }
-
-    def _timer_arguments(self) -> Iterator[_Leaf]:
+    def _timer_arguments(self) -> Iterator[_Text]:
         """Yield the scalars in the calls of the timers that the deploy sets."""
         timers = self._timers
         for timer in filter(None, map(timers.get, range(self._first_timer, timers.count() + 1))):
@@ -188,36 +188,21 @@ class SecretLeaks:
             ):
                 place = f"{call.name}({name})"
                 shape = marked(parse_shape(stored), self._marks, place)
-                yield from self._within(_Leaf(place, False, ()), shape, data)
+                yield from self._within(Place(place), shape, data)
 
-    def _is_secret_input(
-        self, method: Migration, is_in_key: bool, path: tuple[str, ...], is_marked: bool
-    ) -> bool:
-        """Tell whether a migration's parameters have a place of its source, and that is secret."""
-        parameter = 0 if is_in_key else -1
-        type_ = method.types[parameter]
-        fields = [field for end in range(len(path)) for field in fields_at(type_, path[: end + 1])]
-        is_marked |= method.are_secret[parameter]
-        is_marked |= any(field.key in field.record.secrets for field in fields)
-        return is_marked and bool(types_at(type_, path))
-
-    def _secrets_read_by(self, method: Migration) -> Iterator[_Leaf]:
-        is_secret_input = cache(partial(self._is_secret_input, method))
-        for leaf in self._leaves(self._before[method.source]):
-            if is_secret_input(leaf.is_in_key, leaf.path, leaf.is_marked):
-                yield leaf
-
-    def _leaves(self, field: StoredField) -> Iterator[_Leaf]:
+    def _texts(self, field: StoredField) -> Iterator[_Text]:
+        keys = Place(field.name, is_in_key=True)
+        values = Place(field.name)
         for key, packed in field._packed_items():
             if field.key_shape and field.kind != "list":
-                yield from self._within(_Leaf(field.name, True, ()), field.key_shape, key)
+                yield from self._within(keys, field.key_shape, key)
             _, shape, data = field.unpack(packed)
-            yield from self._within(_Leaf(field.name, False, ()), shape, data)
+            yield from self._within(values, shape, data)
 
-    def _within(self, at: _Leaf, shape: Shape, data: Any) -> Iterator[_Leaf]:
-        if data is None:
+    def _within(self, at: Place, shape: Shape, data: Any) -> Iterator[_Text]:
+        if not data:
             return
-        if is_marked(shape) or shape.kind in self._secret_kinds:
+        if is_marked(shape) or shape.kind in self._kinds:
             at = at._replace(is_marked=True)
 
         if isinstance(shape, RecordShape):
@@ -229,27 +214,45 @@ class SecretLeaks:
         elif type(data) in (dict, list):  # A JSON document has no shapes for its parts.
             for inner in [*data, *data.values()] if type(data) is dict else data:
                 yield from self._within(at, shape, inner)
-        else:
-            yield at._replace(kind=shape.value_kind, data=data)
+        elif text := _text_of(data):
+            yield at._replace(kind=shape.value_kind), text.casefold()
 
 
-def refuse_leaks(
-    runs: Sequence[MigrationRun], cls: MachineClass, before: Rows, after: Rows
-) -> None:
-    """Raise `ConversionFailed` if any migration has moved a secret to an unmarked place."""
-    for run in runs:
-        if run.reads_secrets:
-            SecretLeaks(cls, before, after).refuse(run.method, run.counts.written)
+def _is_secret_input(method: Migration, place: Place) -> bool:
+    """Tell whether a migration's parameters have a place of its source, and that is secret."""
+    parameter = 0 if place.is_in_key else -1
+    type_ = method.types[parameter]
+    path = place.path
+    fields = [field for end in range(len(path)) for field in fields_at(type_, path[: end + 1])]
+
+    is_secret = place.is_marked or method.are_secret[parameter]
+    is_secret |= any(field.key in field.record.secrets for field in fields)
+    return is_secret and bool(types_at(type_, path))
 
 
-def _contains(data: object, texts: set[str], lengths: set[int]) -> bool:
-    """Tell whether a scalar contains any of `texts`, in one pass for each of their `lengths`."""
+def _text_of(data: object) -> str:
     if type(data) is bytes:
-        data = data.decode(errors="replace")
-    elif type(data) is int and data >= _LONG_NUMBER:
-        data = str(data)
-    return type(data) is str and any(
-        data[start : start + length] in texts
-        for length in lengths
-        for start in range(len(data) - length + 1)
-    )
+        return data.decode(errors="replace")
+    if type(data) is int and data.bit_length() < 1000:  # `str` refuses a huge number.
+        return str(data)
+    return data if type(data) is str else ""
+
+
+def _found_in(texts: Iterable[_Text], secrets: Iterable[str]) -> dict[Place, set[str]]:
+    """Return the secrets that the texts of each unmarked place contain."""
+    by_start = defaultdict(list)
+    for secret in secrets:
+        by_start[secret[:_SHORTEST_SECRET]].append(secret)
+
+    found: defaultdict[Place, set[str]] = defaultdict(set)
+    for place, text in texts:
+        for start in () if place.is_marked else range(len(text) - _SHORTEST_SECRET + 1):
+            for secret in by_start.get(text[start : start + _SHORTEST_SECRET], ()):
+                if text.startswith(secret, start):
+                    found[place].add(secret)
+    return found
+
+
+def _is_most_of(sample: set[str], found: set[str]) -> bool:
+    copied = sample & found
+    return 2 * len(copied) > len(sample) and sum(map(len, copied)) >= _LEAST_EVIDENCE
