@@ -125,6 +125,8 @@ class LogRange:
     """Whether the range is known to reach the end of the log."""
     later_marks: tuple[str, ...] = ()
     """For a `Machine`'s range that a node has sent, the `Secret` marks of its present state."""
+    marks_error: str = ""
+    """Why that node could not read `later_marks`. Only a reader that masks has to fail."""
 
     @property
     def warning(self) -> str:

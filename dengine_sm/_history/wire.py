@@ -9,7 +9,8 @@ bytes                                     a piece of the snapshot's tar archive;
                                           are envelopes, a fifth element lists their offsets
 null                                      ends the blocks
 [misdated]                                the number of entries that may be dated too late
-[mark, ...]                               `later_marks`; a node of 0.14.0 does not send this item
+[[mark, ...], text]                       `later_marks` and `marks_error`; a node of 0.14.0 does not
+                                          send this item
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
     positions = map(attrs.astuple, (log_range.first, log_range.last, log_range.oldest))
     archive = send_files(log_range.snapshot.directory) if log_range.snapshot else ()
     blocks = map(_fields_of, log_range.blocks())
-    end = [None, [log_range.misdated], [*log_range.later_marks]]
+    end = [None, [log_range.misdated], [[*log_range.later_marks], log_range.marks_error]]
     items: Iterator[Any] = chain([[log_range.format, *positions]], archive, blocks, end)
     for item in map(encode, items):
         data = len(item).to_bytes(8, "big") + item
@@ -81,9 +82,10 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
 
     deque(blocks(), 0)
     [misdated] = next(_items(file))
-    marks = next(_items(file)) if _has_more(file) else ()
+    marks, error = next(_items(file)) if _has_more(file) else ((), "")
     first, last, oldest = (LogPosition(*fields) for fields in positions)
-    return LogRange(snapshot, blocks, format, first, last, oldest, misdated, later_marks=(*marks,))
+    log_range = LogRange(snapshot, blocks, format, first, last, oldest, misdated)
+    return attrs.evolve(log_range, later_marks=(*marks,), marks_error=error)
 
 
 def _has_more(file: BinaryIO) -> bool:

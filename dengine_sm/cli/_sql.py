@@ -68,7 +68,8 @@ def write_database(
             items = ((_text(key), _text(value), ttl_ms) for key, value, ttl_ms in keys)
             tables = [_Table("keys", columns, items, None)]
         else:
-            rows = stack.enter_context(rows_at(log_range, scratch, progress_bar("reading")))
+            reading = progress_bar("reading")
+            rows = stack.enter_context(rows_at(log_range, scratch, reading, reveals=reveals))
             machine = log_range.data_name
             version = schema_reader.version_in(rows)
             fields = schema_reader.fields_in(rows).values()

@@ -18,7 +18,7 @@ from dengine_sm._history.open import open_source
 from dengine_sm._history.source import InDirectory, range_of
 from dengine_sm._history.wire import pieces_of
 from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.errors import ConfigError, DEngineError, StorageError
 from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
@@ -99,5 +99,8 @@ def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator
     ):
         log_range = range_of(source, since, until)
         if (part := part_of(node)) is not None:
-            log_range = attrs.evolve(log_range, later_marks=(*part.later_marks(log_range),))
+            try:
+                log_range = attrs.evolve(log_range, later_marks=(*part.later_marks(log_range),))
+            except StorageError as exc:
+                log_range = attrs.evolve(log_range, marks_error=printable(str(exc)))
         yield from pieces_of(log_range)

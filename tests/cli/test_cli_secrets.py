@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 import pytest
 from support.applications import application_of, builder, node_of, program
 from support.cli import cli, cli_async
-from support.migrations import shop
+from support.migrations import served, shop
 
 from dengine_sm import ManualClock, connect
 from dengine_sm._base.password_masking import masked_command
@@ -152,6 +152,48 @@ async def test_a_later_mark_masks_an_earlier_state_although_its_record_was_renam
     views.append(file.read_bytes().decode("latin-1"))
     views = [re.sub(r"do\(code=.*", "", view) for view in views]
     assert [view for view in views if "LEAK" in view or "ann" not in view] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_served", [False, True])
+async def test_later_damage_refuses_only_the_tools_that_mask(tmp_path, is_served):
+    data = tmp_path / "data"
+    file = tmp_path / "out.sqlite"
+    first = users_shop("User", "str")
+    async with node_of(first.Shop, data) as node:
+        await node.execute(first.Shop.do, "self.users.append(User('ann', 'LEAK'))")
+        before = node.status().commit_index
+
+    marked = users_shop("User", "Annotated[str, Secret]")
+    async with node_of(marked.Shop, data) as node, NodeServer(node) as server:
+        for word in "first", "DAMAGE", "last":
+            await node.execute(marked.Shop.do, f"self.users[0].name = {word!r}")
+        [segment] = data.glob("log/*.log")
+        with segment.open("r+b") as log:
+            log.seek(log.read().index(b"DAMAGE"))
+            log.write(b"d")
+
+        target = "--target", server.address if is_served else data
+        for words in ["dump", "--at"], ["history", "--until"], ["export", file, "--at"]:
+            result = await cli_async(*words, before, *target, code=None)
+            assert f"export --at {before} --reveal-secrets" in result.stderr
+            assert not result.stdout and not file.exists()
+
+        await cli_async("export", file, "--at", before, "--reveal-secrets", *target)
+        await cli_async("restore", data, "--until", before, "--target", tmp_path / "restored")
+
+    assert b"LEAK" in file.read_bytes()
+
+
+@pytest.mark.slow
+def test_only_its_owner_can_read_a_recorded_history(tmp_path):
+    code = users_shop("User", "Annotated[str, Secret]")
+    served(code, data := tmp_path / "data")
+    file = tmp_path / "shop.history"
+
+    cli("record", file, "--machine", f"{code.__name__}:Shop", "--target", data)
+
+    assert file.stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import closing
@@ -16,15 +15,13 @@ from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._types.secret import SECRETS
 from dengine_sm.backup import TargetUnavailableError
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import DEngineError, StorageError
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._snapshot_file import has_rows, read_rows
 
-logger = logging.getLogger("dengine_sm.application")
-
 
 class _Collector:
-    """Collects every value that the rows `SECRETS` and `SCHEMA` have in some log ranges."""
+    """Collects the marks and the schemas of every state in the log ranges that it reads."""
 
     def __init__(self, marks: Iterable[str] = ()) -> None:
         self._marks = {*marks}
@@ -57,23 +54,38 @@ class _Collector:
 
 
 def later_marks(log_range: LogRange) -> Marks:
-    """Return the marks of the present state, for a log range that ends before it."""
-    if log_range.source is None or log_range.is_present:
-        return frozenset(log_range.later_marks)
+    """Return the marks of the present state, for a log range that ends before it.
 
-    collector = _Collector()
+    Raises:
+        StorageError: the later history cannot be read, so its marks are unknown.
+    """
+    if log_range.source is None or log_range.is_present:
+        return _sent_marks(log_range)
+    return all_marks(log_range)
+
+
+def all_marks(log_range: LogRange) -> Marks:
+    """Return the marks that any commit in a log range has stored, and the `later_marks`."""
+    collector = _Collector(_sent_marks(log_range))
     collector.read(log_range)
+    if log_range.source is None or log_range.is_present:
+        return collector.marks()
+
     try:
         collector.read(range_of(log_range.source, None, None))
     except TargetUnavailableError:
         raise
-    except DEngineError as exc:  # Later damage must not keep an earlier state from being read.
-        logger.warning("values that were marked as Secret later may be shown: %s", exc)
+    except DEngineError as exc:
+        position = log_range.last.index
+        raise StorageError(
+            "cannot mask secrets, because the later history may have marks, and is unreadable: "
+            f"{exc}. To read the state unmasked, use 'dengine-sm export --at {position} "
+            f"--reveal-secrets', or 'dengine-sm restore --until {position}'"
+        ) from exc
     return collector.marks()
 
 
-def all_marks(log_range: LogRange) -> Marks:
-    """Return the marks that any commit in a log range has stored, and those of the present."""
-    collector = _Collector(later_marks(log_range))
-    collector.read(log_range)
-    return collector.marks()
+def _sent_marks(log_range: LogRange) -> Marks:
+    if log_range.marks_error:
+        raise StorageError(log_range.marks_error)
+    return frozenset(log_range.later_marks)

@@ -119,7 +119,12 @@ def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
 
 @contextmanager
 def rows_at(
-    log_range: LogRange, scratch: Path, reading: AbstractContextManager[Report], machine: Any = None
+    log_range: LogRange,
+    scratch: Path,
+    reading: AbstractContextManager[Report],
+    machine: Any = None,
+    *,
+    reveals: bool = False,
 ) -> Iterator[Rows]:
     """Yield the rows of an application at the end of a log range, with the later `Secret` marks.
 
@@ -129,6 +134,7 @@ def rows_at(
         reading: a context manager that shows the progress; it exits before the rows are yielded.
         machine: the class of the data, if known. Its code runs only if the range is in the old
             format, which logs calls instead of changed rows.
+        reveals: whether the caller masks nothing, and so needs no later marks.
     """
     if machine is not None and not issubclass(machine, Machine):
         raise ConfigError(f"--machine: expected a Machine, observed {machine.__name__}")
@@ -154,7 +160,8 @@ def rows_at(
                 rows = application.state.rows
 
             marked = Overlay(rows)
-            store_marks(marked, later_marks(log_range))
+            if not reveals:
+                store_marks(marked, later_marks(log_range))
 
         yield Patched(rows, marked.changes) if marked.changes else rows
 
