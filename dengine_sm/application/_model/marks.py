@@ -12,7 +12,8 @@ from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import SCHEMA
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._types.field_paths import paths_of, records_at
-from dengine_sm.application._types.secret import SECRETS, secret_parameters
+from dengine_sm.application._types.pydantic_support import is_secret
+from dengine_sm.application._types.secret import SECRETS, TYPE_MARK, secret_parameters
 from dengine_sm.application._types.shapes import Shape, parse_shape
 from dengine_sm.application._types.values import Structure, Type
 from dengine_sm.storage._overlay import Overlay
@@ -29,6 +30,12 @@ def marks_in(*types: Type) -> set[str]:
     return {f"{record.name}.{key}" for record in records for key in record.secrets}
 
 
+def marks_of(*types: Type) -> set[str]:
+    """Return the marks to store for some types: `marks_in`, and one for any `SecretStr` in them."""
+    classes = [cls for type_ in types for part in type_.reachable() for cls in part.classes]
+    return marks_in(*types) | ({TYPE_MARK} if any(map(is_secret, classes)) else set())
+
+
 @lru_cache(256)
 def declared_marks(newest: MachineClass) -> Marks:
     """Return everything that is marked in a `Machine` class, or in its earlier versions."""
@@ -36,11 +43,11 @@ def declared_marks(newest: MachineClass) -> Marks:
     for cls in newest.versions.values():
         for field in cls.fields.values():
             marks |= {field.stored_as + part for part in field.secrets}
-            marks |= marks_in(*field.types)
+            marks |= marks_of(*field.types)
         for operation in cls.operations.values():
             names = secret_parameters(operation.function, operation.names)
             marks |= {f"{operation.name}({name})" for name in names}
-            marks |= marks_in(*operation.types)
+            marks |= marks_of(*operation.types)
     return frozenset(marks)
 
 

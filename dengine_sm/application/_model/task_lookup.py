@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.util import resolve_name
 from typing import Any
@@ -22,6 +23,17 @@ class MissingTaskError(TypeError):
 def defined_tasks() -> int:
     """Return how many task functions this process has defined, to notice new imports."""
     return sum(map(len, [*Task._known.values()]))
+
+
+def task_marks(signatures: Iterable[TaskSignature]) -> set[str]:
+    """Return the `Secret` marks of this program's functions for some stored signatures."""
+    marks: set[str] = set()
+    for signature in signatures:
+        for module, task in [*Task._known.get(signature.name, {}).items()]:
+            if module not in signature.namesakes:
+                with suppress(TypeError, NameError):  # A wrong annotation fails the task itself.
+                    marks |= task._marks
+    return marks
 
 
 def code_in(stored: StoredTask) -> int:

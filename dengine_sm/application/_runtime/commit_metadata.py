@@ -26,9 +26,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import encode
-from dengine_sm.application._containers.layout import CALL_SIGNATURE, CONVERTING
+from dengine_sm.application._containers.layout import CALL_SIGNATURE, CONVERTING, TASK_SIGNATURES
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.marks import declared_marks, marks_for, store_marks
+from dengine_sm.application._model.task_lookup import defined_tasks, task_marks
+from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application._model.timers import _signature
 from dengine_sm.application._runtime.calls import Call
 from dengine_sm.storage._overlay import Overlay
@@ -59,6 +61,8 @@ class Notes:
         """All marks that this process has seen. It stores them again if they are missing, because a
         host of 0.14.0 removes those that its code lacks.
         """
+        self._tasks_seen: tuple[int, bytes | None] | None = None
+        """Changes when the process defines a task, or the data gets a task's signature."""
 
     def read_marks(self, rows: Overlay | Mapping[bytes, bytes | None]) -> None:
         """Remember the marks that apply to `rows`.
@@ -67,6 +71,11 @@ class Notes:
         """
         if not (marks := marks_for(self._newest, rows)) <= self.marks:
             self.marks |= marks
+
+        tasks_seen = defined_tasks(), rows.get(TASK_SIGNATURES)
+        if tasks_seen != self._tasks_seen:
+            self.marks |= task_marks(Tasks(rows).signatures())
+            self._tasks_seen = tasks_seen
 
     def mark_secrets(self, rows: Overlay, requests: Sequence[Call | bytes]) -> None:
         """Store the names of the fields and parameters that are marked with `Secret`."""

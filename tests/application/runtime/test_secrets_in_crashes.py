@@ -16,6 +16,7 @@ CARD = "4242-" + "7310"
 SHOP = """
 from datetime import timedelta
 from typing import Annotated
+from pydantic import SecretStr
 from dengine_sm import Rejected, Secret, after_commit, task
 from dengine_sm.application import pending_tasks
 
@@ -33,6 +34,7 @@ def charge(card: Annotated[str, TASK_MARK]) -> None:
 
 class Shop(Machine):
     pin: Annotated[str, FIELD_MARK] = ""
+    keys: list[KEY]
 
     @command
     def pay(self, card: str) -> None:
@@ -54,8 +56,9 @@ class Shop(Machine):
 """
 
 
-def shop_with(field_mark="None", task_mark="None"):
-    return program(SHOP.replace("FIELD_MARK", field_mark).replace("TASK_MARK", task_mark)).Shop
+def shop_with(field_mark="None", task_mark="None", key="str"):
+    text = SHOP.replace("FIELD_MARK", field_mark).replace("TASK_MARK", task_mark)
+    return program(text.replace("KEY", key)).Shop
 
 
 async def crash_everything(machine, data, caplog):
@@ -75,9 +78,11 @@ async def crash_everything(machine, data, caplog):
         return (await node.query(machine.errors))[-1], raised.value
 
 
-@pytest.mark.parametrize("marks", [{"field_mark": "Secret"}, {"task_mark": "Secret"}])
+@pytest.mark.parametrize(
+    "marks", [{"field_mark": "Secret"}, {"task_mark": "Secret"}, {"key": "SecretStr"}]
+)
 async def test_only_the_caller_gets_the_text_also_after_a_rollback(tmp_path, caplog, marks):
-    for machine in shop_with(**marks), shop_with():
+    for machine in shop_with(**marks), shop_with(key=marks.get("key", "str")):
         stored, raised = await crash_everything(machine, tmp_path, caplog)
 
         assert CARD not in caplog.text + stored
@@ -95,6 +100,20 @@ async def test_a_first_mark_hides_the_errors_that_were_stored_before(tmp_path, c
             [task], _ = admin.page(scope, "tasks", "")
 
     assert task["error"] == "ExceptionGroup"
+
+
+async def test_the_mark_of_a_task_is_stored_although_no_command_schedules_it(tmp_path, caplog):
+    await crash_everything(shop_with(), tmp_path, caplog)
+    marked = shop_with(task_mark="Secret")
+    async with node_of(marked, tmp_path) as node:
+        with pytest.raises(CommandFailed):
+            await node.execute(marked.pay, "x")
+
+    async with node_of(shop_with(), tmp_path) as node:
+        with application_of(node).state.reading() as scope:
+            [task], _ = admin.page(scope, "tasks", "")
+
+    assert CARD not in str(task)
 
 
 def test_a_converter_that_fails_shows_neither_its_value_nor_its_text():
