@@ -171,14 +171,15 @@ def test_a_secret_key_may_become_a_value_and_back():
 # The search for texts
 
 IBANS = ["DE-12345", "DE-67890"]
+KEPT = "pins: list[S]; key: S = 'sk-0123456789abcdef'"
 
 
 def split(move, secrets=IBANS):
     """Deploy a migration that has a marked place for its secret, but may also write others."""
     types = records(Old="name: str; iban: S", New="name: str")
     fill = f"for one in {secrets}: self.t.add(Old('Ann@Example.com', one)); self.pins.append(one)"
-    rows = marked_rows(shop("t: Table[int, Old]; pins: list[S]", types), fill)
-    body = f"""t: Table[int, New]; pins: list[S]; safe: dict[int, S]; open: dict[str, Any]
+    rows = marked_rows(shop(f"t: Table[int, Old]; {KEPT}", types), fill)
+    body = f"""t: Table[int, New]; {KEPT}; safe: dict[int, S]; open: dict[str, Any]
         @migration("t.iban", fills=["safe", "open"])
         def split(self, k: int, old: Old): self.safe[k] = old.iban; {move}"""
     return deployed(shop(body, types), rows)
@@ -199,9 +200,10 @@ def test_the_texts_of_secrets_may_reach_no_unmarked_place(move, place):
         split(move)
 
 
-def test_a_secret_that_is_read_from_self_is_found_too():
-    with refused("split", "open", source="pins"):
-        split("self.open[str(k)] = self.pins[k - 1]")
+@pytest.mark.parametrize(("source", "value"), [("pins", "self.pins[k - 1]"), ("key", "self.key")])
+def test_a_secret_that_is_read_from_self_is_found_too(source, value):
+    with refused("split", "open", source):
+        split(f"self.open[str(k)] = {value}")
 
 
 @pytest.mark.parametrize(
