@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import array
 import inspect
-from collections import deque
+import io
+import random
+from collections import defaultdict, deque
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
@@ -16,9 +19,12 @@ from uuid import UUID
 
 SCALARS = Number, str, bytes, date, time, timedelta, Enum, UUID, PurePath, range, type(None)
 """The types whose values never change, and are compared with `==`."""
-_CODE = type, ModuleType, FunctionType, MethodType
-_NO_STATE = {"asyncio", "concurrent", "dengine_sm", "logging", "threading", "weakref"}
+_OPAQUE = type, ModuleType, FunctionType, MethodType, random.Random, io.IOBase, array.array
+"""The types whose attributes say nothing about their content."""
+_NO_STATE = {"asyncio", "concurrent", "dengine_sm", "logging", "sqlite3", "threading", "weakref"}
 """The packages whose objects belong to the process, and not to a machine's state."""
+
+_BARE_CONTAINERS = {dict, defaultdict, set, frozenset, list, tuple, deque}
 
 
 class Kind(Enum):
@@ -44,6 +50,12 @@ def attributes_of(machine: object) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=256)
+def is_scalar(cls: type) -> bool:
+    """Tell whether a class is one of the `SCALARS`, faster than `issubclass`."""
+    return issubclass(cls, SCALARS)
+
+
+@lru_cache(maxsize=256)
 def kind_of(cls: type) -> Kind | None:
     """Return how the instances of a class hold other values; None if Python cannot see any."""
     if issubclass(cls, dict):
@@ -52,7 +64,7 @@ def kind_of(cls: type) -> Kind | None:
         return Kind.SET
     if issubclass(cls, list | tuple | deque):
         return Kind.SEQUENCE
-    if issubclass(cls, SCALARS + _CODE) or str(cls.__module__).partition(".")[0] in _NO_STATE:
+    if issubclass(cls, SCALARS + _OPAQUE) or str(cls.__module__).partition(".")[0] in _NO_STATE:
         return None
     return Kind.OBJECT if cls.__dictoffset__ or slots_of(cls) else None
 
@@ -72,6 +84,17 @@ def fields_of(value: object) -> dict[str, Any]:
         for name, field in fields.items()
         if isinstance(name, str) and not name.startswith("__") and name not in cached
     }
+
+
+def container_fields(container: object) -> dict[str, Any]:
+    """Return the fields of a named tuple, or the public attributes of a container's subclass."""
+    if type(container) in _BARE_CONTAINERS:
+        return {}
+
+    fields = fields_of(container)
+    if isinstance(container, tuple):
+        fields.update(zip(getattr(container, "_fields", ()), container, strict=False))
+    return {name: field for name, field in fields.items() if not name.startswith("_")}
 
 
 @lru_cache(maxsize=256)

@@ -3,34 +3,52 @@
 A comparison follows the copy, so its cost depends on the size of the empty state, and not on how
 far the state has grown. A copy keeps none of the machine's objects alive, because a weak reference
 would show that.
+
+A container that holds only scalars gets a shallow copy, and is compared by built-in functions,
+because an empty state may have millions of counters.
 """
 
 from __future__ import annotations
 
-import array
 import hashlib
 import inspect
 import io
 import itertools
+import operator
 import random
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm._simple.attributes import SCALARS, Kind, fields_of, kind_of
+from dengine_sm._simple.attributes import (
+    SCALARS,
+    Kind,
+    container_fields,
+    fields_of,
+    is_scalar,
+    kind_of,
+)
 
 _MOST_LEVELS = 64
 """How deep a comparison goes, which keeps it below Python's recursion limit."""
 _MOST_CHANGES = 1000
 """How many changed parts of one container are noted."""
-_USUAL_SCALARS = {str, bytes, int, float, bool, type(None)}
 _ABSENT = object()
 _NOT_KEPT = object()
 
-Parts = dict[Any, object]
-"""The values in a container or an object, by their keys, positions or names."""
+Items = dict[Any, object]
+"""The values in a container, by their keys or positions."""
+_Pair = tuple[Hashable, object, object]
+"""The label of a part, the part's copy, and its present value."""
+
+
+@attrs.frozen
+class _Name:
+    """The label of an attribute, as opposed to a key or a position."""
+
+    text: str
 
 
 class _Summary(NamedTuple):
@@ -46,9 +64,14 @@ class _Copy:
 
     kind: Kind
     identity: int
-    parts: Parts = attrs.Factory(dict)
+    cls: str
+    fields: dict[str, object] = attrs.Factory(dict)
+    items: Items = attrs.Factory(dict)
+    scalars: list[object] | None = None
+    """Replaces `items` for a sequence of scalars. If all of them are equal, it has only one."""
     size: int = 0
     has_plain_keys: bool = True
+    has_plain_values: bool = False
 
 
 @attrs.frozen(eq=False)
@@ -61,8 +84,6 @@ class Change:
     """The changes of single parts."""
     is_whole: bool = True
     """Whether the value itself, its kind or its length has changed, and not only a part of it."""
-    has_only_tombstones: bool = False
-    """Whether it is a mapping that was empty, and has None for every key."""
 
 
 class Baseline:
@@ -143,37 +164,35 @@ class _Comparison:
         return self._known[pair]
 
     def _change_of_parts(self, copy: _Copy, value: Any, level: int) -> Change | None:
-        kept = value if id(value) == copy.identity else _NOT_KEPT
-        is_resized = copy.kind is not Kind.OBJECT and len(value) != copy.size
-        if is_resized and not (copy.kind is Kind.MAPPING and copy.size):
-            is_mapping = copy.kind is Kind.MAPPING
-            are_tombstones = is_mapping and all(item is None for item in dict.values(value))
-            return Change(kept, has_only_tombstones=are_tombstones)
+        is_whole = copy.kind is not Kind.OBJECT and len(value) != copy.size
+        pairs = self._field_pairs(copy, value)
+        if copy.scalars is not None:
+            is_whole = is_whole or not _has_scalars(value, copy.scalars)
+        elif copy.items and (copy.kind is Kind.MAPPING or not is_whole):
+            pairs = itertools.chain(pairs, _doubtful_items(copy, value))
 
         inner = {}
-        for label, old, new in self._pairs(copy, value):
+        for label, old, new in pairs:
             if old is not new and (change := self.change(old, new, level + 1)):
                 inner[label] = change
                 if len(inner) == _MOST_CHANGES:
                     break
 
-        return Change(kept, inner, is_whole=is_resized) if inner or is_resized else None
+        kept = value if id(value) == copy.identity else _NOT_KEPT
+        return Change(kept, inner, is_whole) if inner or is_whole else None
 
-    def _pairs(self, copy: _Copy, value: Any) -> Iterator[tuple[Hashable, object, object]]:
-        """Yield the label of each part of a copy, with the part's copy and its present value."""
-        if copy.kind is Kind.OBJECT:
-            fields = fields_of(value)
-            for name in {**copy.parts, **fields}:
-                old = copy.parts.get(name, _ABSENT)
-                if old is _ABSENT:
-                    old = _copy_of(_field(value, {}, name), self._machine)
-                yield name, old, _field(value, fields, name)
+    def _field_pairs(self, copy: _Copy, value: object, more: Iterable[str] = ()) -> Iterator[_Pair]:
+        """Yield the attributes that a value or its copy has, and those that `more` names."""
+        # A container may load as another class, which has the same items and no attributes.
+        if copy.kind is not Kind.OBJECT and type(value).__qualname__ != copy.cls:
             return
 
-        is_direct = copy.kind is Kind.MAPPING and copy.has_plain_keys
-        parts = value if is_direct else _parts_of(value, copy.kind)
-        for label, old in copy.parts.items():
-            yield label, old, dict.get(parts, label, _ABSENT)
+        fields = _fields_in(value, copy.kind)
+        for name in dict.fromkeys([*copy.fields, *fields, *more]):
+            old = copy.fields.get(name, _ABSENT)
+            if old is _ABSENT:
+                old = _copy_of(_field(value, {}, name), self._machine)
+            yield _Name(name), old, _field(value, fields, name)
 
     def unchanged(self, other: Change, copy: object, value: object, path: str) -> Iterator[str]:
         """Yield the paths at which a value equals its copy, although `other` has a change there."""
@@ -184,9 +203,7 @@ class _Comparison:
 
         is_unchanged = self.change(copy, value) is None
         if is_unchanged and other.is_whole:
-            is_assigned = isinstance(copy, _Copy) and copy.identity != id(value)
-            if not (other.has_only_tombstones and is_assigned):
-                yield path
+            yield path
             return
 
         if not (other.inner and isinstance(copy, _Copy)):
@@ -194,16 +211,58 @@ class _Comparison:
         if _kind(value, self._machine) is not copy.kind:
             return
 
-        for label, old, new in self._pairs(copy, value):
+        names = [label.text for label in other.inner if isinstance(label, _Name)]
+        keys = [label for label in other.inner if label in copy.items]
+        pairs = [*self._field_pairs(copy, value, names), *_item_pairs(copy, value, keys)]
+        for label, old, new in pairs:
             if label in other.inner and (is_unchanged or _stands_alone(copy.kind, label)):
-                inner_path = path + _step(copy.kind, label)
-                yield from self.unchanged(other.inner[label], old, new, inner_path)
+                yield from self.unchanged(other.inner[label], old, new, path + _step(label))
 
-        # The other instance may have attributes that this one has never had.
-        if copy.kind is Kind.OBJECT:
-            for label in other.inner.keys() - copy.parts.keys() - fields_of(value).keys():
-                if is_unchanged or _stands_alone(copy.kind, label):
-                    yield path + _step(copy.kind, label)
+
+def _has_scalars(sequence: Any, scalars: list[object]) -> bool:
+    """Tell whether a sequence of unchanged length still has the `scalars` of its copy."""
+    with suppress(Exception):  # an item such as a NumPy array gives no truth value
+        if len(scalars) < len(sequence):
+            return operator.countOf(sequence, scalars[0]) == len(sequence)
+        if type(sequence) is list and sequence == scalars:
+            return True
+
+        # Unequal items may still both be NaN.
+        pairs = zip(scalars, sequence, strict=False)
+        unequal = itertools.compress(pairs, map(operator.ne, scalars, sequence))
+        return all(itertools.starmap(_are_equal, unequal))
+    return False
+
+
+def _doubtful_items(copy: _Copy, container: Any) -> Iterator[_Pair]:
+    """Yield the items of a copy, apart from scalars that the container evidently still has."""
+    present = _present_items(copy, container)
+    labels: Iterable[Hashable] = copy.items
+    if copy.has_plain_values:
+        with suppress(Exception):  # see `_has_scalars`
+            if dict.__eq__(copy.items, present):
+                return
+
+        if _are_scalars(dict.values(present)):
+            repeat = itertools.repeat
+            values = map(dict.get, repeat(present), copy.items, repeat(_ABSENT))
+            labels = itertools.compress(copy.items, map(operator.ne, copy.items.values(), values))
+
+    for label in labels:
+        yield label, copy.items[label], dict.get(present, label, _ABSENT)
+
+
+def _item_pairs(copy: _Copy, container: Any, labels: list[Hashable]) -> list[_Pair]:
+    present = _present_items(copy, container) if labels else {}
+    return [(label, copy.items[label], dict.get(present, label, _ABSENT)) for label in labels]
+
+
+def _present_items(copy: _Copy, container: Any) -> Items:
+    """Return the items of a container under the labels that its copy uses."""
+    if copy.kind is Kind.MAPPING and copy.has_plain_keys:
+        mapping: Items = container
+        return mapping
+    return _items_of(container, copy.kind)
 
 
 def _stands_alone(kind: Kind, label: Hashable) -> bool:
@@ -211,12 +270,12 @@ def _stands_alone(kind: Kind, label: Hashable) -> bool:
 
     A correct `load` may reorder a sequence, and may leave a private cache empty.
     """
-    return kind is Kind.MAPPING or (kind is Kind.OBJECT and not str(label).startswith("_"))
+    return not label.text.startswith("_") if isinstance(label, _Name) else kind is Kind.MAPPING
 
 
-def _step(kind: Kind, label: Hashable) -> str:
-    if kind is Kind.OBJECT:
-        return f".{label}"
+def _step(label: Hashable) -> str:
+    if isinstance(label, _Name):
+        return f".{label.text}"
     return f"[{label!r}]" if isinstance(label, str) and label.isidentifier() else "[...]"
 
 
@@ -229,25 +288,38 @@ def _copy_of(value: object, machine: object) -> object:
         if (kind := _kind(part, machine)) is None:
             return _leaf(part)
         if id(part) not in copies:
-            copies[id(part)] = _Copy(kind, id(part))
+            copies[id(part)] = _Copy(kind, id(part), type(part).__qualname__)
             originals.append((part, copies[id(part)]))
         return copies[id(part)]
 
     top = begin(value)
     for original, copy in originals:  # `begin` extends the list
-        copy.parts = _parts_of(original, copy.kind)
-        copy.size = len(copy.parts if copy.kind is Kind.OBJECT else original)
+        fields = _fields_in(original, copy.kind)
+        copy.fields = {name: begin(field) for name, field in fields.items()}
+        if copy.kind is Kind.OBJECT:
+            copy.size = len(fields)
+            continue
+
+        copy.size = len(original)
+        if copy.kind is Kind.SEQUENCE and _are_scalars(original):
+            copy.scalars = _scalars_of(original)
+            continue
+
+        copy.items = _items_of(original, copy.kind)
         copy.has_plain_keys = copy.kind is not Kind.MAPPING or _are_plain(dict.keys(original))
-        if not {*map(type, copy.parts.values())} <= _USUAL_SCALARS:
-            copy.parts = {label: begin(part) for label, part in copy.parts.items()}
+        copy.has_plain_values = _are_scalars(copy.items.values())
+        if not copy.has_plain_values:
+            copy.items = {label: begin(item) for label, item in copy.items.items()}
     return top
 
 
 def _kind(value: object, machine: object) -> Kind | None:
-    if value is machine or isinstance(value, random.Random | io.IOBase | array.array):
-        return None
     cls: type = type(value)
-    return kind_of(cls)
+    return None if value is machine else kind_of(cls)
+
+
+def _fields_in(value: object, kind: Kind) -> dict[str, object]:
+    return fields_of(value) if kind is Kind.OBJECT else container_fields(value)
 
 
 def _field(owner: object, fields: dict[str, object], name: str) -> object:
@@ -258,20 +330,29 @@ def _field(owner: object, fields: dict[str, object], name: str) -> object:
     return _ABSENT if hasattr(type(default), "__get__") else default
 
 
-def _parts_of(value: Any, kind: Kind) -> Parts:
-    if kind is Kind.OBJECT:
-        return fields_of(value)
+def _items_of(container: Any, kind: Kind) -> Items:
     if kind is Kind.SEQUENCE:
-        return dict(enumerate(value))
+        return dict(enumerate(container))
 
     # A subclass of `dict` may change when it is read, as an LRU cache does.
-    parts = dict(dict.items(value)) if kind is Kind.MAPPING else dict.fromkeys(value)
-    return parts if _are_plain(parts) else {_label(key): part for key, part in parts.items()}
+    items = dict(dict.items(container)) if kind is Kind.MAPPING else dict.fromkeys(container)
+    return items if _are_plain(items) else {_label(key): item for key, item in items.items()}
 
 
-def _are_plain(keys: Iterable[object]) -> bool:
+def _scalars_of(sequence: Any) -> list[object]:
+    """Copy a sequence of scalars; one item stands for all if they are equal."""
+    first = next(iter(sequence), None)
+    is_uniform = first == first and 0 < operator.countOf(sequence, first) == len(sequence)
+    return [first] if is_uniform else [*sequence]
+
+
+def _are_scalars(values: Iterable[object]) -> bool:
+    return all(map(is_scalar, {*map(type, values)}))
+
+
+def _are_plain(keys: Collection[object]) -> bool:
     """Tell whether keys are only scalars and tuples of them, which a copy may keep."""
-    return {*map(type, keys)} <= _USUAL_SCALARS or all(
+    return _are_scalars(keys) or all(
         _are_plain(key) if isinstance(key, tuple) else isinstance(key, SCALARS) for key in keys
     )
 
@@ -285,8 +366,8 @@ def _label(key: Any, levels: int = 3) -> Hashable:
     if not levels or (kind := kind_of(cls)) is None:
         return _Summary(cls.__qualname__)
 
-    parts = _parts_of(key, kind).items()
-    labels = frozenset((name, _label(part, levels - 1)) for name, part in parts)
+    parts = fields_of(key) if kind is Kind.OBJECT else _items_of(key, kind)
+    labels = frozenset((name, _label(part, levels - 1)) for name, part in parts.items())
     return _Summary(cls.__qualname__, labels)
 
 

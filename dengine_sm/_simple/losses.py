@@ -7,7 +7,7 @@ One instance saves the snapshot, and a second one loads it. An attribute is lost
 - Its keys, or those of a container in it, load with another type.
 
 No other difference counts, because a correct machine may have it: a start time, a tuple that loads
-as a list, or tombstones that `save` drops.
+as a list, or tombstones that `save` drops from among live keys.
 
 Changes count from the empty state, and not from the snapshot that the first instance has loaded.
 Otherwise a new version could drop what the commands of an earlier one have stored.

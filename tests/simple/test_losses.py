@@ -6,11 +6,14 @@ import itertools
 import json
 import logging
 import random
+import sqlite3
+import sys
 import threading
 import time
+import tracemalloc
 import weakref
 from array import array
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from copy import deepcopy
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -27,6 +30,7 @@ from dengine_sm._simple.losses import Watch
 
 AT = LogId(1, 1)
 SHARED = Counter()
+SQL = sqlite3.connect(":memory:")
 
 
 @dataclass
@@ -52,6 +56,27 @@ class Seat:
 
 class Colour(StrEnum):
     RED = "red"
+
+
+class Ledger(dict):
+    def __init__(self):
+        self.next_id = 1
+
+
+class Queue(list):
+    taken = 0
+
+
+class Ambiguous:
+    """Like a NumPy array, it cannot say whether it equals a scalar."""
+
+    def __eq__(self, other):
+        raise ValueError("ambiguous")
+
+    __hash__ = None
+
+
+Balance = namedtuple("Balance", "free held")
 
 
 class Machine:
@@ -97,8 +122,12 @@ def losses(init, command, load="pass", save="pass"):
         ("self.a = {1, 2}", "self.a ^= {2, 3}", "a[...]"),
         ("self.a = dict.fromkeys(range(9999), 0)", "self.a[9998] = 1", "a[...]"),
         ("self.a = {Seat('a'): 0, Seat('b'): 0}", "self.a[Seat('b')] = 1", "a[...]"),
-        ("self.a = [[0] * 3 for _ in range(3)]", "self.a[2][2] = 1", "a[...][...]"),
-        ("self.a = deque([1], maxlen=1)", "self.a.append(2)", "a[...]"),
+        ("self.a = [[0] * 3 for _ in range(3)]", "self.a[2][2] = 1", "a[...]"),
+        ("self.a = deque([1], maxlen=1)", "self.a.append(2)", "a"),
+        ("self.a = [None]", "self.a[0] = Ambiguous()", "a"),
+        ("self.a = {'b': None}", "self.a['b'] = Ambiguous()", "a['b']"),
+        ("self.a = Ledger()", "self.a.next_id += 1", "a.next_id"),
+        ("self.a = Queue()", "self.a.taken += 1", "a.taken"),
         ("self.a = Book()", "self.a.sold.add(1)", "a.sold"),
         ("self.a = Book()", "self.a._cache[1] = 1", "a._cache"),
         ("self.a = Book()", "self.a.note = 1", "a.note"),
@@ -115,7 +144,7 @@ def test_a_changed_value_that_load_leaves_alone_is_lost(init, command, path):
     expected = [f"self.{path} has changed, but loads as in the empty state"]
 
     assert losses(init, command) == expected
-    assert losses(init, command, load=init) == expected or "None" in command
+    assert losses(init, command, load=init) == expected
     assert losses(init, command, load="vars(self).update(deepcopy(vars(saved)))") == []
     assert losses(init, "pass") == []
 
@@ -126,7 +155,10 @@ def test_a_changed_value_that_load_leaves_alone_is_lost(init, command, path):
         ("self.a = Book()", "self.a = Book(1, {1})", "self.a = Book(1)", "a.sold"),
         ("self.a = {'n': 0, 'b': []}", "self.a = {'n': 1, 'b': [1]}", "self.a['n'] = 1", "a['b']"),
         ("pass", "self.total = 5", "self.total = 0", "total"),
-        ("self.a = (0, 0)", "self.a = (0, 1)", "self.a = [0, 0]", "a[...]"),
+        ("self.a = (0, 0)", "self.a = (0, 1)", "self.a = [0, 0]", "a"),
+        ("self.a = Ledger()", "self.a[1] = self.a.next_id = 2", "self.a[1] = 2", "a.next_id"),
+        ("self.a = Balance(0, 0)", "self.a = Balance(1, 1)", "self.a = Balance(1, 0)", "a.held"),
+        ("self.a = {'n': 0, 'm': 0}", "self.a.update(n=1, m=1)", "self.a['n'] = 1", "a['m']"),
     ],
 )
 def test_a_lost_part_is_found_beside_loaded_ones(init, command, load, path):
@@ -167,7 +199,11 @@ def test_keys_of_another_type_are_a_loss_even_without_a_command(value, loaded, e
         ("self.a = set()", "self.a = []", "pass"),
         ("self.a = defaultdict(int)", "self.a[1] += 1", "self.a = {1: 1}"),
         ("self.a = {}", "self.a.update({1: None, 'b': 2})", "self.a = {'b': 2}"),
-        ("self.a = {}", "self.a[1] = None", "self.a = {}"),
+        ("self.a = [float('nan')] * 2", "self.a[0] = float('nan')", "pass"),
+        ("self.a = Balance(0, 0)", "self.a = Balance(1, 1)", "self.a = [1, 1]"),
+        ("self.a = Balance(0, 0)", "self.a = [0, 0]", "pass"),
+        ("self.a = Ledger()", "self.a[1] = self.a._cache = 1", "self.a[1] = 1"),
+        ("self.a = SQL.cursor()", "self.a.execute('SELECT 1')", "pass"),
         ("self.a = {}", "self.a[Colour.RED] = 1", "self.a = {'red': 1}"),
         ("self.a = OrderedDict(a=1, b=2)", "self.a.move_to_end('a')", "pass"),
         ("self.a = [0, 0]", "self.a[0] = 5", "self.a = [0, 5]"),
@@ -216,6 +252,34 @@ def test_a_save_reads_only_a_sample_of_a_grown_state(monkeypatch):
     watch.after_save(machine, AT)
 
     assert len(reads) == 10
+
+
+@pytest.mark.parametrize(
+    "make", ["[0] * 50_000", "[*range(50_000)]", "dict.fromkeys(range(50_000), 0.5)"]
+)
+def test_preallocated_scalars_are_compared_without_a_call_for_each(make):
+    calls = []
+    sys.setprofile(lambda *_: calls.append(1))
+    try:
+        found = losses(f"self.a = {make}", "self.a[49_999] = 1")
+    finally:
+        sys.setprofile(None)
+
+    assert len(found) == 1
+    assert len(calls) < 5000
+
+
+@pytest.mark.parametrize(("step", "most_copies"), [(1, 1.5), (0, 0.5)])
+def test_preallocated_scalars_get_at_most_a_shallow_copy(step, most_copies):
+    machine = SimpleNamespace(a=[step * number for number in range(50_000)])
+    tracemalloc.start()
+    try:
+        Watch(machine).before_save(machine)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < most_copies * sys.getsizeof(machine.a)
 
 
 def test_a_long_chain_does_not_hide_a_loss():

@@ -34,13 +34,10 @@ async def watch_empty(source: MachineSource, machine: StateMachine) -> None:
             _WATCHES[id(machine)] = await in_thread(Watch, machine)
 
 
-def before_pin(machine: StateMachine) -> None:
-    """Tell a machine's watch that the machine is about to pin its state for a snapshot.
-
-    This needs no thread, because its cost follows the size of the empty state.
-    """
+async def before_pin(machine: StateMachine) -> None:
+    """Tell a machine's watch that the machine is about to pin its state for a snapshot."""
     if watch := _WATCHES.get(id(machine)):
-        watch.before_save(machine)
+        await in_thread(watch.before_save, machine)
 
 
 async def after_pin(machine: StateMachine, last_included: LogId) -> None:
