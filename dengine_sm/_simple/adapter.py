@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 from dengine_sm._base.loop_guard import settle
 from dengine_sm._base.signatures import attribute
 from dengine_sm._base.threads import in_thread
+from dengine_sm._simple.losses import WATCHES
 from dengine_sm._simple.runner import Runner
 from dengine_sm._simple.thread import Reply
 from dengine_sm.contract import (
@@ -132,12 +133,18 @@ async def apply_timed(
     """Apply a chunk to any machine; return the results, and the seconds that applying took.
 
     For an `Adapter`, the time that the chunk has waited for the machine's thread does not count.
+    The watch of any other machine learns what the chunk has changed.
     """
     if runner := machine.runner if isinstance(machine, Adapter) else None:
         runner.clock = time.perf_counter
         runner.waited_s = 0.0
+    if watch := WATCHES.get(id(machine)):
+        watch.origins.note(machine, by_commands=False)
+
     began_s = time.perf_counter()
     results = await machine.apply_chunk(chunk)
+    if watch:
+        watch.origins.note(machine, by_commands=True)
     return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))
 
 

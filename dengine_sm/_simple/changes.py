@@ -391,6 +391,12 @@ def _leaf(value: Any) -> object:
     return _Summary(name)
 
 
+def shows_content(value: object) -> bool:
+    """Tell whether a value without visible parts can be seen to change, as an array can."""
+    leaf = _leaf(value)
+    return isinstance(leaf, _Summary) and leaf.content is not None
+
+
 def _are_equal(one: object, other: object) -> bool:
     # NaN is the only scalar that differs from itself.
     return bool(one is other or one == other or (one != one and other != other))

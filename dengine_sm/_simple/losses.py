@@ -2,12 +2,12 @@
 
 One instance saves the snapshot, and a second one loads it. An attribute is lost in two cases:
 
-- It has changed in the first instance, and the load leaves it as it was in the empty state. The
-  same goes for a public attribute of an object in it, and for a key that the empty state has.
+- Commands have changed it, and the load leaves it as it was in the empty state. The same goes for
+  a public attribute of an object in it, and for a key that the empty state has.
 - Its keys, or those of a container in it, load with another type.
 
 No other difference counts, because a correct machine may have it: a start time, a tuple that loads
-as a list, or tombstones that `save` drops from among live keys.
+as a list, tombstones that `save` drops from among live keys, or a counter of queries.
 
 Changes count from the empty state, and not from the snapshot that the first instance has loaded.
 Otherwise a new version could drop what the commands of an earlier one have stored.
@@ -22,6 +22,7 @@ import attrs
 
 from dengine_sm._simple.changes import Baseline, Change, public_fields
 from dengine_sm._simple.key_types import SAMPLE, KeyTypes, changed_type, key_types
+from dengine_sm._simple.origins import Origins
 from dengine_sm.contract import LogId, SnapshotMetadata
 
 
@@ -46,18 +47,20 @@ class Watch:
 
     def __init__(self, machine: object, ignored: Container[str] = ()) -> None:
         self._empty = Baseline(machine)
+        self.origins = Origins(machine)
+        """Its caller tells it where commands and other calls alternate."""
         self._ignored = ignored
         self._changed: set[str] = set()
         self._saved = _Saved()
 
     def before_save(self, machine: object) -> None:
         """Note which attributes have changed so far."""
-        self._changed = {*self._empty.changes(machine)}
+        self._changed = {*self._changes(machine)}
 
     def after_save(self, machine: object, last_included: LogId) -> None:
         """Note what a second instance has to show once it has loaded the snapshot."""
-        changes = self._empty.changes(machine)
-        # What only `save` changes, such as the time of the last snapshot, is not state.
+        changes = self._changes(machine)
+        # What only `save` changes is not state, even if it is too large for `origins`.
         self._empty.renew(machine, changes.keys() - self._changed)
 
         self._saved = saved = _Saved(last_included)
@@ -69,6 +72,10 @@ class Watch:
                 saved.keys[name] = key_types(value, machine, SAMPLE)
 
         saved.changes.update((name, changes[name]) for name in changes if name in self._changed)
+
+    def _changes(self, machine: object) -> dict[str, Change]:
+        changes = self._empty.changes(machine).items()
+        return {name: one for name, one in changes if self.origins.may_commands_have_changed(name)}
 
     def losses(self, machine: object, writer: Watch, last_included: LogId) -> list[str]:
         """Describe each attribute that this instance lacks, now that it has loaded a snapshot.
@@ -88,6 +95,10 @@ class Watch:
             elif text := _changed_keys(machine, name, saved.keys.get(name, {})):
                 losses.append(f"in self.{name}, {text}")
         return losses
+
+
+WATCHES: dict[int, Watch] = {}
+"""The watch of each machine that has no `Runner`, by `id(machine)`, as it need not be hashable."""
 
 
 def _changed_keys(machine: object, name: str, saved: KeyTypes) -> str:

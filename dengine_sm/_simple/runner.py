@@ -7,6 +7,7 @@ import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
 _BYTES = (bytes, bytearray, memoryview)
 _APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
+
+_CHANGING_METHODS = "apply_chunk", "apply_snapshot_from_file"
 
 
 class Runner(ABC):
@@ -84,6 +87,11 @@ class Runner(ABC):
         self.loaded_format = ""
         self.newest_snapshot: SnapshotMetadata | None = None
         self._watch = Watch(None)
+        self._were_commands_last = False
+        """Whether commands or a load have run since the watch last looked at the attributes."""
+        self._is_loading = False
+        self._sees_all_commands = all(map(partial(_is_inherited, cls), _CHANGING_METHODS))
+        """False if an override may change the state where this runner does not see it."""
         self._not_state: set[str] = set()
         """The attributes that the author's object had before its start, which are not state."""
         self._slots = slots_of(cls)
@@ -106,6 +114,7 @@ class Runner(ABC):
         self._initialize()
         self._adopt_connections()
         self._watch = Watch(self.machine(), self._not_state)
+        self._were_commands_last = not self._sees_all_commands
 
     def discard_state(self) -> None:
         """Release the state, and delete its files."""
@@ -159,8 +168,22 @@ class Runner(ABC):
         own_format = self.machine().snapshot_format
         return entry if entry.format else attrs.evolve(entry, format=own_format)
 
+    def _before_commands(self) -> None:
+        """Let the watch see what other calls have changed, if any have run."""
+        if not self._were_commands_last:
+            self._watch.origins.note(self.machine(), by_commands=False)
+            self._were_commands_last = True
+
+    def before_other_call(self) -> None:
+        """Let the watch see what commands have changed, before a read or a `save` runs."""
+        # A read that `apply` or `load` makes is a part of it.
+        if self._were_commands_last and self.entry is None and not self._is_loading:
+            self._watch.origins.note(self.machine(), by_commands=True)
+            self._were_commands_last = not self._sees_all_commands
+
     def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
         """Call `apply` for each entry that has a command."""
+        self._before_commands()
         results = []
         machine = self.machine()
         began_s = self.clock()
@@ -210,6 +233,9 @@ class Runner(ABC):
         Its exceptions become `QueryError`, apart from `StorageError` and `NotRunningError`. Open
         `sqlite3` transactions are rolled back afterwards.
         """
+        if self._were_commands_last:  # this spares most queries a call
+            self.before_other_call()
+
         try:
             answer: object = self.machine().query(query)
         except (QueryError, StorageError, NotRunningError):
@@ -229,6 +255,7 @@ class Runner(ABC):
     def save(self, path: Path) -> None:
         """Call the author's `save`, and check that it has written the file `path` and no other."""
         sqlite.checkpoint(self._connections().values())
+        self.before_other_call()
         self._watch.before_save(self.machine())
         try:
             with storage_errors(path, "save"):
@@ -267,6 +294,8 @@ class Runner(ABC):
             _copy_saved_file(snapshot, metadata.checksum, copy)
 
         self.loaded_format = metadata.format or machine.snapshot_format
+        self._before_commands()
+        self._is_loading = True
         try:
             if (result := machine.load(copy)) is not None:
                 observed = f"load: returned {type(result).__name__}"
@@ -280,6 +309,8 @@ class Runner(ABC):
                 raise StorageError(f"{snapshot}: cannot load: {exc}", path=copy) from exc
             raise_if_shortage(exc, snapshot)
             raise self._snapshot_error("load", snapshot, exc) from exc
+        finally:
+            self._is_loading = False
 
         self.last = metadata.last_included
 
@@ -288,6 +319,12 @@ class Runner(ABC):
             return SnapshotError(f"{path}: {cause}", path=path)
         text = f"{path}: {self.cls.__name__}.{method} raised {type(cause).__name__}: {cause}"
         return SnapshotError(text, path=path)
+
+
+def _is_inherited(cls: type, name: str) -> bool:
+    """Tell whether a class lacks a method of the contract, or has that of `SimpleStateMachine`."""
+    method = getattr(cls, name, None)
+    return method is None or getattr(method, "__module__", "") == "dengine_sm._simple"
 
 
 def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:

@@ -16,6 +16,7 @@ from array import array
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from copy import deepcopy
 from dataclasses import dataclass, field
+from decimal import Decimal
 from enum import StrEnum
 from functools import cached_property
 from types import SimpleNamespace
@@ -89,7 +90,7 @@ def ring():
     return first
 
 
-def losses(init, command, load="pass", save="pass"):
+def losses(init, command, load="pass", save="pass", query="pass"):
     """Run statements as the methods of two instances; `load` sees the first one as `saved`."""
 
     def run(statements, machine):
@@ -98,8 +99,12 @@ def losses(init, command, load="pass", save="pass"):
     writer, reader = Machine(), Machine()
     run(init, writer)
     writers_watch = Watch(writer)
+    run(query, writer)
+    writers_watch.origins.note(writer, by_commands=False)
     run(command, writer)
+    writers_watch.origins.note(writer, by_commands=True)
     for _ in range(2):
+        run(query, writer)
         writers_watch.before_save(writer)
         run(save, writer)
         writers_watch.after_save(writer, AT)
@@ -228,6 +233,47 @@ def test_what_only_save_changes_or_what_it_resets_is_no_loss():
     save = "self.saves += 1; self.is_dirty = False"
 
     assert losses(init, "self.is_dirty = True", save=save) == []
+
+
+@pytest.mark.parametrize(
+    ("init", "query", "command"),
+    [
+        ("self.a = 0", "self.a += 1", "self.a = 0"),
+        ("pass", "self.total += 1", "self.total += 1"),
+        ("pass", "self.a = [1]", "self.a.append(2)"),
+        ("self.a = Counter()", "self.a['q'] += 1", "self.a['q'] += 1"),
+        ("self.a = defaultdict(list)", "self.a['q']", "self.a['q'].append(1)"),
+        ("self.a = defaultdict(Book)", "self.a['q']", "self.a['q'].sold.add(1)"),
+        ("self.a = {}", "self.a.update(dict.fromkeys(range(3000), 0))", "self.a[7] = 1"),
+        ("self.a = {}", "self.a['q'] = 1", "self.a.clear()"),
+        ("self.a = Book()", "self.a.count += 1", "self.a._cache[1] = 1"),
+        ("self.a = Ledger()", "self.a['q'] = 1", "self.a.next_id += 1"),
+        ("self.a = Slotted(threading.Lock())", "self.a = Slotted(self)", "self.a.value = 1"),
+    ],
+)
+def test_what_queries_change_is_lost_only_if_commands_change_it_too(init, query, command):
+    assert losses(init, "self._n = 1", query=query) == []
+    assert losses(init, command, query=query) != []
+
+
+@pytest.mark.parametrize(
+    ("query", "command"),
+    [
+        ("self.a.setdefault('q', [0] * 20_000)", "self.a['q'][7] = 1"),
+        ("self.a.setdefault('q', bytearray(9))", "self.a['q'][7] = 1"),
+        ("self.a.setdefault('q', ring())", "self.a['q'].value.count = 1"),
+    ],
+)
+def test_a_value_without_a_fingerprint_counts_as_changed_by_commands(query, command):
+    assert losses("self.a = {}", command, query=query) != []
+
+
+def test_a_value_that_cannot_be_compared_fails_no_command():
+    assert losses("self.a = 0", "self.a = Decimal('sNaN')", "self.a = saved.a") == []
+
+
+def test_a_large_buffer_of_save_is_no_loss():
+    assert losses("self.a = bytearray(999)", "pass", save="self.a[0] += 1") == []
 
 
 def test_a_sample_in_another_order_is_no_change_of_keys(monkeypatch):

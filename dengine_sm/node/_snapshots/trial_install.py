@@ -272,7 +272,7 @@ def _loss_text(machine: StateMachine, losses: list[str]) -> str:
     return (
         f"{'; '.join(losses)}. Write it in {method}{defined_at(authors_object(machine), method)}, "
         "and read it back as it was; keep reading the earlier snapshots too. If it is no state, "
-        "such as a cache, begin its name with _"
+        f"such as a cache, or if {method} merges it into another attribute, begin its name with _"
     )
 
 

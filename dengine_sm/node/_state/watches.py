@@ -15,12 +15,9 @@ from functools import partial
 from dengine_sm._base.threads import in_thread
 from dengine_sm._loader.source import MachineSource
 from dengine_sm._simple.adapter import Adapter
-from dengine_sm._simple.losses import Watch
+from dengine_sm._simple.losses import WATCHES, Watch
 from dengine_sm._traits import traits_of
 from dengine_sm.contract import LogId, StateMachine, Survives
-
-_WATCHES: dict[int, Watch] = {}
-"""The watch of each machine by `id(machine)`, because a machine need not be hashable."""
 
 
 async def watch_empty(source: MachineSource, machine: StateMachine) -> None:
@@ -30,19 +27,25 @@ async def watch_empty(source: MachineSource, machine: StateMachine) -> None:
 
     if source.survives is Survives.NOTHING and not source.is_one_instance:
         with suppress(TypeError):  # a class with slots may allow no weak reference
-            weakref.finalize(machine, _WATCHES.pop, id(machine), None).atexit = False
-            _WATCHES[id(machine)] = await in_thread(Watch, machine)
+            weakref.finalize(machine, WATCHES.pop, id(machine), None).atexit = False
+            WATCHES[id(machine)] = await in_thread(Watch, machine)
+
+
+def note_install(machine: StateMachine) -> None:
+    """Tell a machine's watch that the empty machine has installed what earlier commands did."""
+    if watch := WATCHES.get(id(machine)):
+        watch.origins.note(machine, by_commands=True)
 
 
 async def before_pin(machine: StateMachine) -> None:
     """Tell a machine's watch that the machine is about to pin its state for a snapshot."""
-    if watch := _WATCHES.get(id(machine)):
+    if watch := WATCHES.get(id(machine)):
         await in_thread(watch.before_save, machine)
 
 
 async def after_pin(machine: StateMachine, last_included: LogId) -> None:
     """Tell a machine's watch that the machine has pinned its state, and has applied no more."""
-    if watch := _WATCHES.get(id(machine)):
+    if watch := WATCHES.get(id(machine)):
         await in_thread(watch.after_save, machine, last_included)
 
 
@@ -51,7 +54,7 @@ async def losses_of(machine: StateMachine, writer: StateMachine) -> list[str]:
     if isinstance(machine, Adapter) and isinstance(writer, Adapter):
         return await machine.runner.thread.run(partial(machine.runner.losses, writer.runner))
 
-    if id(machine) not in _WATCHES or id(writer) not in _WATCHES:
+    if id(machine) not in WATCHES or id(writer) not in WATCHES:
         return []
-    watch = _WATCHES[id(machine)]
-    return await in_thread(watch.losses, machine, _WATCHES[id(writer)], machine.last_applied())
+    watch = WATCHES[id(machine)]
+    return await in_thread(watch.losses, machine, WATCHES[id(writer)], machine.last_applied())

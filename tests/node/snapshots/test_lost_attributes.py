@@ -1,7 +1,9 @@
 """A node discards a snapshot that loses an attribute, and corrected code recovers everything."""
 
+import asyncio
 import json
 import shutil
+from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
@@ -99,6 +101,124 @@ async def test_the_snapshot_is_discarded_and_the_node_serves(
     assert (await node.propose(b"18")).succeeded
     assert LOST in node.status().snapshot_problem
     assert (metric_of(node), node.status().ready) == (1, True)
+
+
+class WithStatistics(Plain):
+    save = save_all
+
+    def __init__(self):
+        super().__init__()
+        self.hits = 0
+        self.cache = {}
+
+    def query(self, query):
+        self.hits += 1
+        self.cache[query] = [self.hits]
+        return super().query(query)
+
+
+class SubclassWithStatistics(WithStatistics, SimpleStateMachine):
+    def get(self, key):
+        self.hits += 1
+
+
+class WithBookkeeping(wallet(1)):
+    def start(self):
+        super().start()
+        self.hits = self.flushed_index = self.included_index = self.snapshots = 0
+
+    def handle_query(self, query):
+        self.hits += 1
+        return b"[]"
+
+    def flush(self):
+        self.flushed_index = self.last_applied().index
+
+    def update_last_snapshot_metadata(self, metadata):
+        super().update_last_snapshot_metadata(metadata)
+        self.included_index = metadata.last_included.index
+
+    async def generate_snapshot_data(self, new_snapshot_dir, last_included):
+        checksum = await super().generate_snapshot_data(new_snapshot_dir, last_included)
+        await asyncio.sleep(1)
+        self.snapshots += 1
+        return checksum
+
+
+@pytest.mark.parametrize("machine", [WithStatistics, SubclassWithStatistics, WithBookkeeping])
+async def test_what_no_command_changes_is_not_lost(virtual_time, start, machine):
+    for first in 10, 20:
+        node = await start("a", machine, is_shared=False)
+        for seat in range(first, first + 3):
+            await seats_of(node)
+            await node.propose(b"%d" % seat)
+            await seats_of(node)
+            await node.take_snapshot()
+        await node.stop()
+
+    assert stored(node)[0] == node.last_applied.index
+
+
+async def test_a_read_of_a_key_is_no_command(virtual_time, start):
+    node = await start("a", SubclassWithStatistics, is_shared=False)
+    await node.propose(b"A1")
+    await node.read(b"A1")
+
+    await node.take_snapshot()
+
+    assert stored(node) == [1]
+
+
+class ReadsItsHolds(Subclass):
+    """A query creates the list that a command fills, and `save` forgets."""
+
+    save = save_all
+
+    def __init__(self):
+        super().__init__()
+        self.holds = defaultdict(list)
+
+    def apply(self, command):
+        self.handle_query(b"all")
+        self.holds["all"].append(1)
+
+    def query(self, query):
+        return json.dumps(self.holds[query.decode()]).encode()
+
+
+class HoldsInItsOverride(ReadsItsHolds):
+    def apply(self, command):
+        pass
+
+    async def apply_chunk(self, chunk):
+        self.holds["all"] += [1 for entry in chunk if entry.data]
+        return await super().apply_chunk(chunk)
+
+
+@pytest.mark.parametrize("machine", [ReadsItsHolds, HoldsInItsOverride])
+async def test_a_query_does_not_hide_a_loss(virtual_time, start, machine):
+    node = await start("a", machine, is_shared=False)
+    await seats_of(node)
+    await node.propose(b"A1")
+    await seats_of(node)
+
+    with pytest.raises(SnapshotError, match=r"self\.holds has changed"):
+        await node.take_snapshot()
+
+
+async def test_twenty_methods_must_keep_what_they_have_installed(virtual_time, start):
+    async def install(self, metadata, snapshot_path):
+        self.store(self.load(snapshot_path / "state"))
+        self.bonus = 5 if metadata.format == "wallet/1" else 0
+
+    node = await start("a", wallet(1), is_shared=False)
+    await add_snapshots(node)
+    await node.stop()
+
+    machine = wallet(2, bonus=0, apply_snapshot_from_file=install)
+    node = await start("a", machine, is_shared=False)
+
+    assert "self.bonus has changed" in node.status().snapshot_problem
 
 
 async def test_the_attributes_of_a_state_on_disk_are_not_judged(virtual_time, start):
