@@ -40,7 +40,7 @@ A merged range has up to 4 MiB. Its sources are deleted after it was read back, 
 overlap. COPY counts the earlier uploads of the same snapshot, and the highest copy is read. The
 `settings` of a backup mark are the writer's retention and a digest of its schema, for
 `auto_restore`. They have an `interval_s` if the writer hands the backup over, and `options` with
-the bytes of its file `.options` if it has one.
+the bytes of its file `.options` if it has one. `earlier_options.py` describes one more setting.
 
 A restored directory opens a new branch, and so does a writer that has purged entries before it
 uploaded them. `auto_restore` first creates a fence: a branch without a parent or objects, which

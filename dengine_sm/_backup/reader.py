@@ -25,7 +25,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dengine_sm._backup import layout
+from dengine_sm._backup import earlier_options, layout
 from dengine_sm._backup.catalog import LOST, Catalog, Span
 from dengine_sm._backup.downloads import Downloads
 from dengine_sm._backup.protocols import RealClock
@@ -244,24 +244,26 @@ class InContinuousBackup:
         return None
 
     def options_at(self, index: int) -> NotedOptions:
-        """Return the options in `options_file`; none if that file is missing or damaged."""
+        """Return the latest note of the branch that has a log index; none if it is damaged."""
+        file = self._settings_at(index).get("options", b"")
         with suppress(CorruptionError, ValueError):
-            content = checked_content(self.options_file(index), Path(".options"))
-            return options_from(decode(content)) or NotedOptions()
+            return options_from(decode(checked_content(file, Path(".options")))) or NotedOptions()
         return NotedOptions()
 
-    def options_file(self, index: int | None = None) -> bytes:
-        """Return the bytes of the writer's file `.options`; empty if it had none.
+    def periods_at(self, index: int) -> list[earlier_options.Period]:
+        """Return the notes that have preceded that of `options_at`."""
+        return earlier_options.periods_from(self._settings_at(index).get(earlier_options.SETTING))
 
-        This is the latest file of the branch that has the log index `index`, by default of the last
-        branch. A branch on which no node has started yet has the file of its parent.
+    def _settings_at(self, index: int) -> dict[str, Any]:
+        """Return the latest settings of the branch that has a log index.
+
+        A branch on which no node has started yet has the settings of its parent.
         """
         for span in reversed(self._spans):
-            is_later = index is not None and span.branch.start.index > index
+            is_later = span.branch.start.index > index
             if not is_later and (settings := self.settings_of(span.branch.number)) is not None:
-                content: bytes = settings.get("options", b"")
-                return content
-        return b""
+                return settings
+        return {}
 
     def starts(self) -> list[LogId]:
         """Return the states from which the log can be replayed, oldest first.

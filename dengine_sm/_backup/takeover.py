@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 
 import attrs
 
-from dengine_sm._backup import layout
+from dengine_sm._backup import earlier_options, layout
 from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, place_of, read_note, takeover_note, write_note
 from dengine_sm._backup.protocols import BackupClock, RealClock
@@ -206,6 +206,8 @@ class Takeover:
         stored = self._backup.format
         logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
         time_ms = self._fetch_snapshot(data_dir / "snapshots")
+        periods = earlier_options.periods_from(self.settings().get(earlier_options.SETTING))
+        earlier_options.write_periods(data_dir, periods)
         fence = 0
         note = Note(token=secrets.token_hex(16))
 

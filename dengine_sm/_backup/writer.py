@@ -20,7 +20,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._backup import layout
+from dengine_sm._backup import earlier_options, layout
 from dengine_sm._backup.catalog import LOST, Catalog
 from dengine_sm._backup.layout import Branch, Listing
 from dengine_sm._backup.ownership import Decision, Note, Seen, Verdict, decide
@@ -153,7 +153,11 @@ class BranchWriter:
             mark = self._read_mark()
             self.settled = min(mark.settled, self.end)
             has_new_interval = source.interval_s not in (0, mark.settings.get("interval_s"))
-            has_new_options = source.settings().get("options") != mark.settings.get("options")
+            settings = self._settings()
+            has_new_options = any(
+                settings.get(name) != mark.settings.get(name)
+                for name in ("options", earlier_options.SETTING)
+            )
             if has_new_interval or has_new_options:
                 # The backup mark is rewritten, because its interval tells a successor how long to
                 # wait, and a restore takes the options from it.
@@ -311,12 +315,18 @@ class BranchWriter:
         Without it, a reader could not notice that the newest log ranges have been lost.
         """
         if self.end > max(self._ends, default=-1):
-            settings = self._source.settings()
-            interval_s = self._source.interval_s
-            settings |= {"interval_s": interval_s} if interval_s else {}
-            mark = layout.Mark(self.branch, self.settled, settings)
+            mark = layout.Mark(self.branch, self.settled, self._settings())
             layout.write_mark(self._target, self.branch.number, self.end, mark)
             self._ends.append(self.end)
+
+    def _settings(self) -> dict[str, Any]:
+        """Return the settings for a backup mark."""
+        settings = self._source.settings()
+        if interval_s := self._source.interval_s:
+            settings["interval_s"] = interval_s
+        if periods := earlier_options.read_periods(self.log.parent):
+            settings[earlier_options.SETTING] = earlier_options.as_stored(periods)
+        return settings
 
     def close(self, *, offers_snapshot: bool = False) -> None:
         """Tell a successor that the branch has every command that this node acknowledges.

@@ -50,7 +50,7 @@ COLLECTIONS: Mapping[object, Callable[[list[Any]], object]] = {
 """The class that is built for each kind of collection other than a list, a tuple or a dict."""
 PATHS = (os.PathLike, PurePath)
 
-REMEDY = "declare it as str, or give it attrs.field(converter=...)"
+REMEDY = "declare it as str, and convert that text in its own code"
 
 
 def has_fields(cls: object) -> TypeGuard[type]:

@@ -33,6 +33,10 @@ _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 def options_parameter(factory: Factory) -> Parameter | None:
     """Return the parameter named `options`, or else the one after the directory; None if none."""
+    if isinstance(factory, partial) and not factory.args:
+        own = options_parameter(factory.func)
+        return own and own.replace(default=factory.keywords.get(own.name, own.default))
+
     parameters = _parameters_of(factory)
     for parameter in parameters:
         if parameter.name == "options" and parameter.kind not in _VARIADIC:
@@ -42,6 +46,22 @@ def options_parameter(factory: Factory) -> Parameter | None:
         return None
     positional = [parameter for parameter in parameters if parameter.kind in _POSITIONAL]
     return positional[1] if len(positional) > 1 else None
+
+
+def takes_no_options(factory: Factory) -> bool:
+    """Tell whether a class is sure to get no options; a function may get them from anywhere."""
+    cls = factory.func if isinstance(factory, partial) else factory
+    if not isinstance(cls, type) or options_parameter(cls):
+        return False
+
+    is_inherited = _function_of(cls) is object.__init__
+    return is_inherited or all(one.kind not in _VARIADIC for one in _parameters_of(cls))
+
+
+def default_options(factory: Factory) -> object | None:
+    """Return the options in the parameter's default, or in a `partial`; None if there are none."""
+    parameter = options_parameter(factory)
+    return parameter.default if parameter and has_fields(type(parameter.default)) else None
 
 
 def _parameters_of(factory: Factory) -> list[Parameter]:

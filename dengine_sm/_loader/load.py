@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,9 +17,11 @@ from dengine_sm._capabilities import engine_of
 from dengine_sm._loader.class_options import (
     Factory,
     annotated_options,
+    default_options,
     installed_backend,
     options_parameter,
     registers,
+    takes_no_options,
     unknown_options,
     with_options,
 )
@@ -26,6 +29,7 @@ from dengine_sm._loader.discovery import find, installed_spelling
 from dengine_sm._loader.hooks import Backend, LogBackend, NoOptions
 from dengine_sm._loader.options import (
     SetOptions,
+    changed_values,
     refuse_options,
     set_options,
     structure_options,
@@ -120,8 +124,8 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     return _checked(*unchecked, is_thorough=is_thorough)
 
 
-def _source_of(backend: Backend, table: object) -> UncheckedSource:
-    configured = _configured(backend, table)
+def _source_of(backend: Backend, table: object, default: object = None) -> UncheckedSource:
+    configured = _configured(backend, table, default)
     source = MachineSource(
         backend.name,
         configured.create,
@@ -143,8 +147,8 @@ def options_set_by(name: str, table: object) -> SetOptions:
     return _configured(find(Backend, name), table).names
 
 
-def _configured(backend: Backend, table: object) -> _Configured:
-    """Check a backend's contract version, and convert a table to its options object."""
+def _configured(backend: Backend, table: object, default: object = None) -> _Configured:
+    """Check a backend's contract version, and apply a table to its options or to `default`."""
     name = backend.name
     if backend.contract_version not in range(OLDEST_CONTRACT_VERSION, CONTRACT_VERSION + 1):
         raise ContractViolationError(
@@ -153,8 +157,12 @@ def _configured(backend: Backend, table: object) -> _Configured:
             name=name,
         )
 
-    options = structure_options(backend, table)
-    return _Configured(backend, options, set_options(backend, table, options))
+    if default is not None and isinstance(default, backend.options):  # it may be of a subclass
+        backend = attrs.evolve(backend, options=type(default))
+
+    preset = changed_values(default)
+    options = structure_options(backend, table, preset)
+    return _Configured(backend, options, set_options(backend, table, options, preset))
 
 
 def _checked(
@@ -226,15 +234,17 @@ def class_source(factory: Factory, section: StateMachineSection) -> UncheckedSou
         # A function may have read the section by itself.
         if isinstance(factory, type) and isinstance(section.options, Mapping):
             refuse_options(name, section.options)
+        if takes_no_options(factory):
+            as_given = attrs.evolve(as_given, options=SetOptions(declared=frozenset()))
         return UncheckedSource(as_given, None)
 
-    # A default of the parameter holds as long as no option is configured.
+    default = default_options(factory)
     parameter = options_parameter(factory)
     if not section.options and parameter and parameter.default is not parameter.empty:
-        names = set_options(backend, {}, parameter.default)
-        return UncheckedSource(attrs.evolve(as_given, options=names), None)
+        names = set_options(backend, {}, default, changed_values(default))
+        return UncheckedSource(attrs.evolve(as_given, options=names), default)
 
-    return _source_of(backend, section.options)
+    return _source_of(backend, section.options, default)
 
 
 def backend_of_class(factory: Factory, section: StateMachineSection) -> Backend | None:
@@ -289,7 +299,9 @@ def _is_instance(machine: object) -> bool:
     return hasattr(machine, "apply_chunk") or is_plain_object(machine) or not callable(machine)
 
 
-def _name_of_factory(factory: object) -> str:
+def _name_of_factory(factory: Factory) -> str:
+    if isinstance(factory, partial) and default_options(factory) is not None:
+        factory = factory.func  # the text of a `partial` has the values of its options
     return getattr(plain_class_of(factory) or factory, "__qualname__", repr(factory))
 
 

@@ -6,8 +6,9 @@ import dataclasses
 import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
+from types import MappingProxyType
 from typing import Any, NoReturn
 
 import attrs
@@ -15,6 +16,7 @@ import attrs
 from dengine_sm._base import inputs, option_types
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.option_types import fields_of, has_fields
+from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.structuring import field_names, structure, unreadable_fields
 from dengine_sm._loader.hooks import Backend, LogBackend
 from dengine_sm.errors import ConfigError, ContractViolationError, DEngineError
@@ -29,7 +31,9 @@ configuration lacks such an option, so `set_options` leaves the option out.
 _LOCATION_NAME = re.compile(r"(.*_)?(url|dsn)")
 _VARIABLE = re.compile(r"\$(\w+)|\$\{(\w+)\}")
 _NO_FIELDS = "expected an attrs class or a dataclass; write @attrs.frozen above it"
+_INIT_VAR = "no configuration can set an InitVar; declare it as a field"
 _MIXED = "a dataclass cannot extend an attrs class; write @attrs.frozen in place of @dataclass"
+_NONE: Mapping[str, object] = MappingProxyType({})
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -47,16 +51,19 @@ class SetOptions:
     """The options that are set to another value than their default."""
     given: frozenset[str] = frozenset()
     """The options that are set, to any value."""
-    declared: frozenset[str] = frozenset()
-    """All options that the backend has."""
+    declared: frozenset[str] | None = None
+    """All options that the backend or the class has; None if they are not known."""
     forgotten: frozenset[str] = frozenset()
     """The names in `[state_machine] forget_options`."""
 
 
-def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
+def structure_options(
+    plug: Backend | LogBackend, table: Any, preset: Mapping[str, object] = _NONE
+) -> Any:
     """Return a configuration's table as an object of the plugin's options class.
 
     In place of a table, it also takes an object of that class, or of one of its base classes.
+    `preset` has finished values for options that the table leaves out.
 
     Raises:
         ConfigError: the table does not fit the options; the error lists every problem.
@@ -79,17 +86,33 @@ def structure_options(plug: Backend | LogBackend, table: Any) -> Any:
         return cls(**{name: getattr(table, name) for name in names})
 
     where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
+    if names := _init_vars_of(cls, table or {}):
+        _refuse(plug, f"{cls.__name__}: {', '.join(names)}: {_INIT_VAR}")
     if table and not field_names(cls):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
 
     try:
-        return structure(cls, _with_variables(table or {}), where=where)
+        written = _with_variables(table or {})
+        return structure(cls, written, where=where, preset=preset, hides_values=True)
     except DEngineError:
         raise
     except NameError as exc:
         _refuse(plug, f"{cls.__name__}: {exc}; import the types of options at run time")
     except Exception as exc:  # a wrong value gives a `ConfigError`, so the class is at fault
         _refuse(plug, f"{cls.__name__}: {type(exc).__name__}: {exc}; correct its annotations")
+
+
+def _init_vars_of(cls: type, table: Container[str]) -> list[str]:
+    """Return the `InitVar`s of a dataclass that a table sets, or that have no default."""
+    if not dataclasses.is_dataclass(cls):
+        return []
+
+    others = cls.__dataclass_fields__.keys() - field_names(cls)
+    return [
+        name
+        for name, parameter in signature_of(cls).parameters.items()
+        if name in others and (name in table or parameter.default is parameter.empty)
+    ]
 
 
 def refuse_options(name: str, table: Mapping[str, Any]) -> None:
@@ -139,11 +162,13 @@ def warn_of_unreadable(owner: str, options: type) -> None:
         )
 
 
-def set_options(backend: Backend, table: object, options: object) -> SetOptions:
+def set_options(
+    backend: Backend, table: object, options: object, preset: Mapping[str, object] = _NONE
+) -> SetOptions:
     """Return the names of the backend's options that `table` changes from their defaults.
 
-    `options` is the object that was built from `table`. Options that are marked with `IS_LOGGED`
-    are left out.
+    `options` is the object that was built from `table` and `preset`, whose options count as given.
+    Options that are marked with `IS_LOGGED` are left out.
     """
     if not has_fields(backend.options):
         return SetOptions(backend.name)
@@ -155,11 +180,61 @@ def set_options(backend: Backend, table: object, options: object) -> SetOptions:
     ]
     changed_names = [field.name for field in given_fields if not _has_default(options, field)]
     # An object of the options class does not tell which of its defaults were written out.
-    given_names = table if isinstance(table, Mapping) else changed_names
-    declared_names = [field.name for field in noted_fields]
-    return SetOptions(
-        backend.name, frozenset(changed_names), frozenset(given_names), frozenset(declared_names)
+    given_names = frozenset(table if isinstance(table, Mapping) else changed_names)
+
+    declared_names = frozenset(field.name for field in noted_fields)
+    names = SetOptions(backend.name, frozenset(changed_names), given_names, declared_names)
+    for name in declared_names.intersection(preset):
+        names = _with_preset(names, name, is_replaced=_differ(getattr(options, name), preset[name]))
+    return names
+
+
+def _with_preset(names: SetOptions, name: str, *, is_replaced: bool) -> SetOptions:
+    """Count an option as given, because the program has a value for it.
+
+    That value must not stand in for another that a configuration has set. So such a setting has a
+    second name, which only a configuration gives.
+    """
+    configured = f"{name} (configured)"
+    is_configured = name in names.given
+    return attrs.evolve(
+        names,
+        changed=names.changed | {configured if is_configured and is_replaced else name},
+        given=names.given | {configured if is_configured else name},
+        declared=(names.declared or frozenset()) | {configured},
     )
+
+
+def _differ(value: object, other: object) -> bool:
+    with suppress(Exception):  # a value may have no plain comparison
+        return bool(value != other)
+    return True
+
+
+def changed_values(options: object) -> dict[str, object]:
+    """Return the values in an object of options that differ from the defaults of its class.
+
+    Unlike `_has_default`, this calls the class's factories, as the program has done to build the
+    object. A default that counted as changed would stand in for an option that the data needs.
+    """
+    cls = type(options)
+    if not has_fields(cls):
+        return {}
+
+    try:
+        fields = [field for field in fields_of(cls) if field.init]
+    except NameError:  # `structure_options` explains that
+        return {}
+
+    values = {field.name: getattr(options, field.name) for field in fields}
+    required = [field for field in fields if field.default is attrs.NOTHING]
+    unchanged = {field.name for field in fields if _has_default(options, field)}
+    with suppress(Exception):  # the class may refuse its defaults, or a value its comparison
+        plain = cls(**{field.alias or field.name: values[field.name] for field in required})
+        optional = values.keys() - {field.name for field in required}
+        unchanged |= {name for name in optional if getattr(plain, name) == values[name]}
+
+    return {name: value for name, value in values.items() if name not in unchanged}
 
 
 def _has_default(options: object, field: attrs.Attribute[Any]) -> bool:

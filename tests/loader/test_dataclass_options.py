@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from pathlib import Path
 
 import pytest
@@ -57,7 +57,7 @@ def test_values_are_read_with_units_and_nested_tables(plug):
         ({"cache_byte": 5}, "did you mean 'cache_bytes'"),
         ({"cache_bytes": 5}, "expected at least 100"),
         ({"tags": "abc"}, "options.tags: expected list"),
-        ({"pages": 5}, "unknown name 'pages'"),
+        ({"pages": 5}, "unknown name 'pages'.*; accepted: cache_bytes, file, tags, pool$"),
         ({"pool": {"login": "hunter22"}}, "options.pool.login: expected int, observed <hidden>"),
     ],
 )
@@ -69,6 +69,18 @@ def test_a_wrong_value_is_named(table, expected):
 def test_a_type_that_is_not_imported_is_the_plugins_mistake():
     with pytest.raises(PluginError, match="import the types of options at run time"):
         structure_options(Backend("mine", print, options=Unresolved), {})
+
+
+def test_an_init_var_is_named():
+    @dataclass
+    class Seeded:
+        seed: InitVar[int] = 1
+
+    backend = Backend("mine", print, options=Seeded)
+
+    assert structure_options(backend, {}) == Seeded()
+    with pytest.raises(PluginError, match="seed: no configuration can set an InitVar"):
+        structure_options(backend, {"seed": 2})
 
 
 def test_only_options_with_other_values_count_as_changed():

@@ -95,7 +95,7 @@ def test_an_option_gets_the_value_that_was_written(type_, written, expected):
 @pytest.mark.parametrize(
     ("type_", "written", "expected"),
     [
-        (Sequence[str], "db1", "expected list, observed 'db1'"),
+        (Sequence[str], "db1", "expected list, observed <hidden>"),
         (dict, ["ab"], "expected a table"),
         (Level, True, "expected int"),
         (Level, 3, "not a valid Level"),
@@ -103,7 +103,7 @@ def test_an_option_gets_the_value_that_was_written(type_, written, expected):
         (frozenset[str] | None, {"db1": 1}, "expected list"),
         (tuple[str, int], ["db", "5432"], "expected int"),
         (tuple[int, int], [1, 2, 3], "expected 2 items"),
-        (int | str, 1.5, "expected int or str, observed 1.5"),
+        (int | str, 1.5, "expected int or str, observed <hidden>"),
         (int | str, True, "expected int or str"),
         (timedelta, 30, "expected a duration with a unit"),
         (timedelta, "30", "expected a duration such as"),
@@ -117,6 +117,29 @@ def test_an_option_gets_the_value_that_was_written(type_, written, expected):
 def test_a_value_that_does_not_fit_is_refused_by_its_name(type_, written, expected):
     with pytest.raises(ConfigError, match=rf"^state_machine\.options\.x.*{expected}"):
         structure_options(backend_with(type_), {"x": written})
+
+
+@pytest.mark.parametrize(
+    ("type_", "written"),
+    [(type_, 731) for type_ in (str, bool, Level, Mode, timedelta, Pool, Path, list[int])]
+    + [(type_, "a731") for type_ in (int, timedelta, Decimal, date, dict[int, int])]
+    + [(list[str], ["a", 731]), (Pool, {"size": "731"}), (tuple[int, int], [1, 2, 731])],
+)
+def test_no_error_shows_a_value(type_, written):
+    with pytest.raises(ConfigError, match=r"options\.x") as error:
+        structure_options(backend_with(type_), {"x": written})
+
+    assert "731" not in str(error.value)
+
+
+def test_a_validator_does_not_show_a_value_either():
+    with pytest.raises(ConfigError, match=r"must be < 5: <hidden>$"):
+        structure_options(backend_with(int, validator=attrs.validators.lt(5)), {"x": 7})
+
+
+def test_a_number_for_a_text_is_told_how_to_quote():
+    with pytest.raises(ConfigError, match=r"""<hidden> \(int\); .* --option 'NAME="TEXT"'$"""):
+        structure_options(backend_with(str | None), {"x": 123})
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from dengine_sm._backup.earlier_options import write_periods
 from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.threads import in_thread
 from dengine_sm.node._core import NodeCore
@@ -72,18 +73,35 @@ async def note_options(core: NodeCore) -> None:
     if role.is_copy or role.is_trial:
         return
 
+    path = core.directory.path
+    if core.directory.is_new:  # `rm -r DATA/*` skips names that begin with a dot
+        await in_thread(write_periods, path, [])
+
     own = own_options(source)
     noted = _noted(core)
     if core.shared is not None:
         if not role.is_temporary:
-            await in_thread(write_options, core.directory.path, own)
+            await in_thread(write_options, path, own)
             await _note_in_log(core)
+    elif not core.manager.is_custom:
+        if not role.is_temporary:
+            await in_thread(write_options, path, own)
     elif not role.is_temporary:
         # The names in `forget_options` stay until `forget_options` below has taken its snapshot.
-        forgotten = missing_in(source.options, noted) if core.manager.is_custom else NotedOptions()
-        await in_thread(write_options, core.directory.path, forgotten | own)
-    elif own and core.manager.is_custom:
-        await in_thread(write_options, core.directory.path, noted | own)
+        forgotten = missing_in(source.options, noted)
+        await in_thread(write_options, path, forgotten | own, core.progress.applied.index)
+    elif own.names - noted.names:
+        _note_at_first_command(core, noted | own)
+
+
+def _note_at_first_command(core: NodeCore, options: NotedOptions) -> None:
+    """Note a tool's options before its first command is applied, because it may send none."""
+
+    def note(first_index: int) -> None:
+        write_options(core.directory.path, options, first_index - 1)
+        core.applier.before_commands = None
+
+    core.applier.before_commands = note
 
 
 async def _note_in_log(core: NodeCore) -> None:
@@ -113,7 +131,7 @@ async def forget_options(core: NodeCore) -> None:
     index = core.progress.applied.index
     await core.snapshotter.cover(index)
     if core.snapshotter.newest.index >= index:
-        await in_thread(write_options, core.directory.path, own_options(core.source))
+        await in_thread(write_options, core.directory.path, own_options(core.source), index)
 
 
 def options_for_backup(core: NodeCore) -> NotedOptions:
@@ -122,6 +140,8 @@ def options_for_backup(core: NodeCore) -> NotedOptions:
     cluster = core.log_abilities.unwrapped
     if is_custom(source):
         noted = _noted(core) if cluster is None else cluster.option_notes().standing.options
+        if core.role.is_temporary or core.role.is_copy:  # a tool's options have run no command
+            return without_forgotten(source, noted)
         return own_options(source) | without_forgotten(source, missing_in(source.options, noted))
 
     return own_options(source) if source.destroys else NotedOptions()

@@ -9,18 +9,19 @@ Data notes the options that had other values than their defaults: a directory in
 `.options`, a shared log as `log/_option_notes.py` describes, and a backup file in its first header.
 An option that is given counts, whatever its value. A name leaves the note when a service starts
 with the default value, with a plugin that no longer declares the option, or with that name in
-`forget_options`. The last needs a start that replays no command.
+`forget_options`. The last needs a start that replays no command. A custom machine's directory keeps
+its earlier notes, so that a restore of the past notes the options of that time.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from contextlib import suppress
 from pathlib import Path
 
 import attrs
 
+from dengine_sm._backup.earlier_options import Period, add_period
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.option_names import NotedOptions, options_from
 from dengine_sm._base.shortage import suppress_unless_shortage
@@ -53,7 +54,7 @@ def own_options(source: MachineSource) -> NotedOptions:
 def missing_in(options: SetOptions, noted: NotedOptions) -> NotedOptions:
     """Return the noted options that are not given, except those that their plugin has dropped."""
     names = noted.names - options.given
-    if options.backend == noted.backend:
+    if options.declared is not None:
         names &= options.declared
     return attrs.evolve(noted, names=names)
 
@@ -129,20 +130,24 @@ def _read(data_dir: Path) -> NotedOptions | None:
     return None
 
 
-def write_options(data_dir: Path, options: NotedOptions) -> None:
+def write_options(data_dir: Path, options: NotedOptions, after_index: int = 0) -> None:
     """Replace a directory's note durably. A default backend, or none, leaves no file.
 
     A failure is ignored unless the note gains a name, so that a node can serve on a full disk.
+    With `after_index`, the replaced note is kept for the log entries up to that index.
     """
-    earlier = _read(data_dir)
-    if options == earlier:
+    stored = _read(data_dir)
+    if options == stored:
         return
 
-    if options.names - (earlier or NotedOptions()).names:
+    earlier = stored or NotedOptions()
+    try:
+        if options.names != earlier.names:
+            add_period(data_dir, Period(after_index, earlier))
         _write(data_dir, options)
-    else:
-        with suppress(StorageError):
-            _write(data_dir, options)
+    except StorageError:
+        if options.names - earlier.names:
+            raise
 
 
 def _write(data_dir: Path, options: NotedOptions) -> None:

@@ -1,5 +1,6 @@
 """A custom machine does not run on a directory or a backup without an option that it has noted."""
 
+import shutil
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -17,7 +18,9 @@ from support.points import (
 )
 
 from dengine_sm import ConfigError, NodeBuilder, StorageError, connect, load_config
+from dengine_sm._backup.earlier_options import read_periods
 from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.node._state.noted_options import options_in
 
 __all__ = ["points"]
 pytestmark = pytest.mark.usefixtures("points")
@@ -80,6 +83,17 @@ def test_a_tool_notes_the_option_of_its_command():
     cli("call", "order", *CONFIGURED)
 
     assert_refused()
+
+
+def test_a_tool_that_sends_no_command_notes_nothing():
+    total_after(configure(), 2)
+    configure(note="unused")
+
+    cli("snapshot", *CONFIGURED)
+    cli("backup", "monday.tar", *CONFIGURED)
+    cli("restore", "monday.tar", "--target", "restored/")
+
+    assert total_after(configure()) == total_after(configure("restored")) == 2
 
 
 # The ways out
@@ -175,6 +189,69 @@ def test_a_restored_directory_has_the_note(source):
 
     assert_refused("restored")
     assert total_after(configure("restored", rate=10), 1) == 30
+
+
+KEPT = "history.max_age_s = 1000", 'backup.target = "backup"'
+
+
+def change_options_twice():
+    """Run two orders with `rate`, one without an option, and one with `note`."""
+    Path("backup").mkdir()
+    total_after(configure("data", *KEPT, rate=10), 2)
+    total_after(configure("data", *KEPT, forget=["rate"]), 1)
+    total_after(configure("data", *KEPT, note="added"), 1)
+
+
+@pytest.mark.parametrize("source", ["backup", "data/"])
+def test_a_restore_of_the_past_has_the_options_of_that_time(source):
+    change_options_twice()
+
+    for until in 1, 3, 4:
+        cli("restore", source, "--until", until, "--target", f"at-{until}/")
+
+    assert_refused("at-1")
+    assert total_after(configure("at-1", rate=10)) == 10
+    assert total_after(configure("at-3")) == 21
+    assert options_in(Path("at-4")).names == {"note"}
+
+
+def test_a_restored_directory_knows_the_options_of_its_past():
+    change_options_twice()
+
+    cli("restore", "backup", "--target", "restored/")
+    cli("restore", "restored/", "--until", 1, "--target", "past/")
+
+    assert_refused("past")
+
+
+def test_auto_restore_passes_the_options_of_the_past_on():
+    change_options_twice()
+
+    total_after(configure("new", *KEPT, "backup.auto_restore = true", note="added"))
+
+    assert read_periods(Path("new")) == read_periods(Path("data")) != []
+
+
+def test_a_replay_across_a_change_needs_the_options_of_both_sides():
+    change_options_twice()
+    for snapshot in Path("data/snapshots").iterdir():
+        shutil.rmtree(snapshot)
+
+    cli("restore", "data/", "--target", "restored/")
+
+    assert options_in(Path("restored")).names == {"rate", "note"}
+
+
+def test_the_earlier_options_of_deleted_data_are_ignored():
+    change_options_twice()
+    empty_as_a_shell_does("data")
+    shutil.rmtree("backup")
+    Path("data/.backup").unlink(missing_ok=True)
+    total_after(configure(), 2, is_killed=True)
+
+    cli("restore", "data/", "--until", 1, "--target", "restored/")
+
+    assert total_after(configure("restored")) == 1
 
 
 def test_a_recovered_directory_keeps_the_note():

@@ -259,11 +259,9 @@ async def test_a_host_that_has_replayed_leaves_the_snapshot_to_one_that_has_answ
 
 @pytest.mark.parametrize(
     ("role", "expected"),
-    [(SERVICE, {"size"}), (TOOL, {"url", "size"}), (COPY, {"url"}), (TRIAL, {"url"})],
+    [(SERVICE, {"size"}), (TOOL, {"url"}), (COPY, {"url"}), (TRIAL, {"url"})],
 )
-async def test_a_tool_adds_its_options_to_the_note_and_only_a_service_drops_any(
-    tmp_path, role, expected
-):
+async def test_only_a_service_changes_the_note_without_a_command(tmp_path, role, expected):
     def with_changed(name):
         both = frozenset({"url", "size"})
         return source_of(watched(), options=SetOptions("wallet", frozenset({name}), both, both))
