@@ -13,6 +13,7 @@ The result is the `MachineSource` of `source.py`. `backup_target.py` loads a bac
 `origins.py` remembers the version of each plugin, and `outage.py` notices a database that is down.
 `exits.py` turns a plugin's `sys.exit()` into an error where it would end a check as a success.
 `start_timeout.py` asks a log's plugin how long a start may wait.
+`earlier_version.py` gives its options to a class whose upgrade the kit tests.
 
 The checks take milliseconds and find gross mistakes; the conformance kit finds the others.
 """

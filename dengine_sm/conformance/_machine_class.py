@@ -88,14 +88,14 @@ def class_subject(place: str, options: Mapping[str, Any]) -> Subject:
         create = functools.partial(Application, tests.machine)
         return Subject(create, Survives.NOTHING, tests.workload, load)
 
-    source = configured_class(place, options).source
+    source, structured = configured_class(place, options)
     named_class = import_class(place)
 
     workload = with_given_examples(place, None)
     takes_queries = is_plain(named_class) or hasattr(named_class, "handle_query")
     if workload and hasattr(named_class, "apply_chunk") and not takes_queries:
         workload = attrs.evolve(workload, reads=key_reads(workload.queries), queries=())
-    return Subject(source.create, source.survives, workload, load)
+    return Subject(source.create, source.survives, workload, load, options=structured)
 
 
 def configured_class(place: str, options: Mapping[str, Any]) -> UncheckedSource:

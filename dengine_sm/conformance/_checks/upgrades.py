@@ -20,6 +20,7 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.format_names import as_declared
+from dengine_sm._loader.earlier_version import with_same_options
 from dengine_sm._simple.boundary import adapted
 from dengine_sm._traits import traits_of
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
@@ -54,7 +55,7 @@ def check_readable_formats(trial: Trial) -> None:
         with trial.case() as case:
             case.history.append(f"the earlier version {earlier}")
             if callable(earlier):
-                earlier = adapted(earlier)
+                earlier = adapted(with_same_options(earlier, trial.subject.options))
                 format = getattr(earlier(trial.directory()), "snapshot_format", "")
             else:
                 snapshot = _newest_in(Path(earlier))
