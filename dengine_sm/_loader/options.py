@@ -85,7 +85,8 @@ def structure_options(
         names = [field.name for field in fields_of(type(table)) if field.init]
         return cls(**{name: getattr(table, name) for name in names})
 
-    where = "state_machine.options" if isinstance(plug, Backend) else "log.options"
+    is_backend = isinstance(plug, Backend)
+    where = "state_machine.options" if is_backend else "log.options"
     if names := _init_vars_of(cls, table or {}):
         _refuse(plug, f"{cls.__name__}: {', '.join(names)}: {_INIT_VAR}")
     if table and not field_names(cls):
@@ -93,7 +94,7 @@ def structure_options(
 
     try:
         written = _with_variables(table or {})
-        return structure(cls, written, where=where, preset=preset, hides_values=True)
+        return structure(cls, written, where=where, preset=preset, hides_values=is_backend)
     except DEngineError:
         raise
     except NameError as exc:
