@@ -12,6 +12,7 @@ STATES         the state directories that a node created; it deletes no others
 .answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
 .state-checksums   likewise, on a shared log; see `_versions/state_answers.py`
 .options       which options of a plugin were set; see `noted_options.py`
+.earlier-options   which were set before; see `_backup/earlier_options.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots/__init__.py`
@@ -53,6 +54,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._backup import earlier_options
 from dengine_sm._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.platform import boot_id as _boot_id
@@ -241,7 +243,7 @@ class DataDirectory:
         with suppress(OSError):
             store.directory.rmdir()
 
-        for name in ("STATE", NOTE_FILE, OPTIONS):
+        for name in ("STATE", NOTE_FILE, OPTIONS, earlier_options.FILE):
             (self.path / name).unlink(missing_ok=True)
 
         self._record = None
@@ -575,7 +577,7 @@ def hand_to_owner(data_dir: Path) -> None:
     digits = "[0-9]" * 20
     names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
     names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
-    for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS):
+    for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS, earlier_options.FILE):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:
                 with storage_errors(path, "change the owner"):
