@@ -64,15 +64,18 @@ class Notes:
         self._tasks_seen: tuple[int, bytes | None] | None = None
         """Changes when the process defines a task, or the data gets a task's signature."""
 
-    def read_marks(self, rows: Overlay | Mapping[bytes, bytes | None]) -> None:
+    def read_marks(self, rows: Overlay, cached: Overlay | Mapping[bytes, bytes | None]) -> None:
         """Remember the marks that apply to `rows`.
+
+        `cached` has the rows of the marks, the schema and the tasks' signatures. It spares each
+        command their reads, which are round trips for an engine on a database server.
 
         Call it before a deploy too, which may replace the stored name of a marked record.
         """
-        if not (marks := marks_for(self._newest, rows)) <= self.marks:
+        if not (marks := marks_for(self._newest, cached)) <= self.marks:
             self.marks |= marks
 
-        tasks_seen = defined_tasks(), rows.get(TASK_SIGNATURES)
+        tasks_seen = defined_tasks(), cached.get(TASK_SIGNATURES)
         if tasks_seen != self._tasks_seen:
             self.marks |= task_marks(Tasks(rows).signatures())
             self._tasks_seen = tasks_seen
