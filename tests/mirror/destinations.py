@@ -45,6 +45,7 @@ class Destination(ExitStack):
             database.execute("BEGIN" + " ISOLATION LEVEL REPEATABLE READ" * bool(self.schema))
             database.execute(statement).fetchall()
             yield database
+            database.rollback()  # After a mere close, the server releases the locks a moment later.
 
     def about(self, column):
         return self.sql(f"SELECT {column} FROM _mirror")[0][0]
