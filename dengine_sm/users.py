@@ -4,8 +4,9 @@ Users have roles, roles have permissions, and calls need rights. These are also 
 API: etcd clients and `dengine-sm user` change the same users.
 
 The value is the CBOR array `[login, users, roles]`. If `login` is true, clients have to log in, and
-if it is null, they do not. If it is false, they have to only if a user has a token: in data up to
-0.14.0, which reads null as false, a token is the only sign that a login was wanted.
+if it is null, which only `auth disable` stores, they do not. If it is false, they have to only if a
+user has a token: in data up to 0.14.0, which reads null as false, a token is the only sign that a
+login was wanted.
 """
 
 from __future__ import annotations
@@ -43,8 +44,7 @@ NOT_LOGGED_IN = (
 )
 WOULD_LOCK_OUT = (
     "clients would have to log in, but nobody could do so with the role root; start the node with "
-    "a [server] root_token, or first run 'dengine-sm user add NAME --role root --password'. "
-    "Nothing was changed"
+    "a [server] root_token, and log in with that. Nothing was changed"
 )
 UNUSABLE_PASSWORD = f"{'0' * 32}:{'0' * 64}"
 """A stored password that takes as long to check as a real one, and never matches."""
@@ -118,6 +118,8 @@ class Users:
     roles: Mapping[str, tuple[Permission, ...]] = attrs.field(factory=dict)
     revision: int = 0
     """The number of changes to the users and roles so far."""
+    was_disabled: bool = False
+    """Whether `auth disable` has ended the need for a login, so that no token brings it back."""
 
     @classmethod
     def from_command(cls, data: bytes) -> Users:
@@ -140,16 +142,14 @@ class Users:
             is_enabled = _any_token(users) if login is False else bool(login)
         except (TypeError, ValueError):
             # Unreadable data turns logins on, without users, so only the `root_token` can log in.
-            is_enabled = True
-            users = {}
-            permissions = {}
+            return cls(is_enabled=True, revision=command.revision)
 
-        return cls(is_enabled, users, permissions, command.revision)
+        return cls(is_enabled, users, permissions, command.revision, was_disabled=login is None)
 
     def to_command(self) -> bytes:
         """Return the encoded `SetUsers` that stores these users and roles as the next revision."""
         users = [[*attrs.astuple(user)] for user in self.users.values()]
-        login = None if _any_token(self.users) and not self.is_enabled else self.is_enabled
+        login = None if self.was_disabled and not self.is_enabled else self.is_enabled
         packed = encode([login, users, [[*role] for role in self.roles.items()]])
         return encode_command(SetUsers(self.revision + 1, packed))
 

@@ -86,8 +86,9 @@ def user() -> None:
 def add(name: str, roles: tuple[str, ...], password: str | None, ask: Ask) -> None:
     """Add a user, or change one.
 
-    From then on, clients have to log in, until `etcdctl auth disable`. So the command is refused
-    unless the node has a root token, or a user can then log in with the role `root`.
+    From then on, clients have to log in, until etcd's `auth disable`. So the command is refused
+    unless the node has a root token, or a user can then log in with the role `root`. Start the node
+    with a root token first, because the command line cannot log in with a password.
 
     The given roles replace all that the user had. Without --role or --password, those stay as they
     are; tokens always do.
@@ -121,13 +122,16 @@ def token(name: str, ask: Ask) -> None:
     """Print a new token for a user.
 
     The one before it stays valid, older ones do not: run this twice to revoke a token.
+
+    From then on, clients have to log in, unless etcd's `auth disable` has ended that need before.
     """
     new_token = secrets.token_urlsafe(32)
 
     def change(users: Users) -> Users:
         account = _find(users, name)
         tokens = (hash_token(new_token), *account.tokens)[:_KEPT_TOKENS]
-        return users.with_user(attrs.evolve(account, tokens=tokens))
+        changed = users.with_user(attrs.evolve(account, tokens=tokens))
+        return attrs.evolve(changed, is_enabled=not users.was_disabled)
 
     _change(ask, change)
     click.echo(new_token)

@@ -82,9 +82,13 @@ class Auth:
 
     async def AuthDisable(self, _: Any) -> Any:
         """Let clients call without a login, unless their server has a `root_token`."""
-        return await self._change(
-            pb.AuthDisableResponse, lambda users: attrs.evolve(users, is_enabled=False)
-        )
+
+        def change(users: Users) -> Users:
+            if not users.is_enabled:
+                return users
+            return attrs.evolve(users, is_enabled=False, was_disabled=True)
+
+        return await self._change(pb.AuthDisableResponse, change)
 
     async def AuthStatus(self, _: Any) -> Any:
         """Report whether clients have to log in, and the revision of the users and roles."""

@@ -748,7 +748,7 @@ def test_the_commands_of_the_how_to_work(tmp_path: Path, certificates: Path) -> 
     section = PAGE.read_text().partition("## Serve other hosts")[2]
     text = section.replace("9081", port).replace("db1.example:", "localhost:")
     [settings] = re.findall(r"^```toml\n(.*?)^```", text, re.S | re.M)
-    _, run, users, use = re.findall(r"^```sh\n(.*?)^```", text, re.S | re.M)
+    _, run, users, use, _ = re.findall(r"^```sh\n(.*?)^```", text, re.S | re.M)
     for file in certificates.iterdir():
         shutil.copy(file, tmp_path)
     (tmp_path / "node.toml").write_text(settings)

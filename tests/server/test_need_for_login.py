@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+import shutil
 import ssl
+import subprocess
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import attrs
 import httpx
@@ -21,6 +26,7 @@ from dengine_sm.etcd.messages import pb
 from dengine_sm.server import NodeServer
 from dengine_sm.users import ROOT, UNUSABLE_PASSWORD, User, Users, change_users, hash_token
 
+PAGE = Path(__file__).parents[2] / "docs/server/http-and-tls.md"
 TOKEN = "of the settings, and long enough"
 AS_ROOT = {"DENGINE_SM_TOKEN": TOKEN}
 LOCKED_OUT = r"nobody could do so with the role root; start the node with a \[server\] root_token"
@@ -90,7 +96,7 @@ async def test_a_first_user_who_would_lock_root_out_is_refused(role, env, tmp_pa
         refused = await user(address, "add", "ann", "--role", role, env=env, code=None)
 
         assert refused.exit_code != 0
-        assert "first run 'dengine-sm user add NAME --role root --password'" in refused.stderr
+        assert "with a [server] root_token, and log in with that" in refused.stderr
         assert (await user(address, "list", env={})).stdout == ""
 
 
@@ -122,8 +128,62 @@ async def test_the_need_outlasts_the_last_user(tmp_path):
 async def test_the_users_of_etcd_wait_for_auth_enable(tmp_path):
     async with served(tmp_path) as address:
         await ask_etcd(address, pb.AuthUserAddRequest(name="ann", options={"no_password": True}))
-        await user(address, "token", "ann", env={})
+        refused = await user(address, "token", "ann", env={}, code=3)
 
+        assert "nobody could do so with the role root" in refused.stderr
+        assert await lets_in(address)
+
+
+async def test_a_first_token_closes_the_data(tmp_path):
+    async with served(tmp_path, root_token=TOKEN) as address:
+        # This stores what `user add` of 0.14.0 does.
+        added = pb.AuthUserAddRequest(name="shop", options={"no_password": True})
+        await ask_etcd(address, added, token=TOKEN)
+        await ask_etcd(address, pb.AuthDisableRequest(), token=TOKEN)  # has nothing to disable
+        await user(address, "token", "shop")
+        await user(address, "remove", "shop")
+
+    with pytest.raises(ConfigError, match=NO_ROOT):
+        async with served(tmp_path):
+            pass
+
+
+SHOP = User("shop", tokens=(hash_token("shop"),))
+
+
+def test_only_auth_disable_stores_that_a_token_needs_no_login():
+    assert Users.from_command(Users().with_user(SHOP).to_command()).is_enabled
+
+    disabled = Users.from_command(Users(was_disabled=True).to_command())
+    assert not Users.from_command(disabled.with_user(SHOP).to_command()).is_enabled
+
+
+async def test_an_earlier_command_line_cannot_open_the_data_by_removing_a_user(tmp_path):
+    async with served(tmp_path, root_token=TOKEN) as address, Client(address, token=TOKEN) as root:
+        for users in Users(users={"shop": SHOP}), Users(revision=1):
+            [result] = await root.apply([users.to_command()])
+            assert result.succeeded
+
+    with pytest.raises(ConfigError, match=NO_ROOT):
+        async with served(tmp_path):
+            pass
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+async def test_the_manual_ends_the_need_with_the_root_token_alone(tmp_path):
+    [line] = re.findall(r"^curl .*/auth/disable .*", PAGE.read_text(), re.MULTILINE)
+    (tmp_path / "root.token").write_text(TOKEN)
+    authority = trustme.CA()
+    authority.cert_pem.write_to_path(tmp_path / "ca.crt")
+    own = tmp_path / "node.pem"
+    authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(own)
+
+    async with served(tmp_path, root_token=TOKEN, tls_cert=own, tls_key=own) as address:
+        await user(address, "add", "shop", "--tls-ca", tmp_path / "ca.crt")
+        script = line.replace("db1.example:9081", address) + " --noproxy '*'"
+        await asyncio.to_thread(subprocess.run, script, shell=True, cwd=tmp_path, check=True)
+
+    async with served(tmp_path) as address:
         assert await lets_in(address)
 
 
