@@ -74,10 +74,17 @@ _VARIABLE = re.compile(r"\$\{(\w+)\}|(?<![^/])\$([A-Za-z_]\w*)")
 
 MOST_TOML_BYTES = 1 << 20
 MOST_TOML_LEVELS = 32
-_LONG_DOTTED_KEY = re.compile(
-    rf"""(?:\.[ \t]*(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*){{{MOST_TOML_LEVELS}}}"""
+_KEY_PART = r"""(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"?+|'[^'\n]*+'?+)"""
+_TOML_TOKEN = re.compile(
+    r"#.*"
+    r'|"""(?:[^"\\]|\\[\s\S]|"(?!""))*+"{0,5}'
+    r"|'''(?:[^']|'(?!''))*+'{0,5}"
+    rf"|{_KEY_PART}(?P<too_many_parts>(?:[ \t]*+\.[ \t]*+{_KEY_PART}){{{MOST_TOML_LEVELS}}})?"
 )
-"""Matches in a key of TOML that has more than `MOST_TOML_LEVELS` parts."""
+"""Matches a comment, a multi-line string, a plain string or word, or a key with too many parts.
+
+Closing quotes are optional, so that a malformed string is not scanned again from each quote in it.
+"""
 
 logger = logging.getLogger("dengine_sm.config")
 
@@ -298,7 +305,7 @@ def read_toml(file: Path) -> dict[str, Any]:
 
     text = decode(data)
     # The parser's time and memory grow with the square of a key's parts, so they are counted first.
-    if not _LONG_DOTTED_KEY.search(text):
+    if not any(match["too_many_parts"] for match in _TOML_TOKEN.finditer(text)):
         with suppress(RecursionError):
             table = tomllib.loads(text)
             if _levels_of(table) <= MOST_TOML_LEVELS:

@@ -43,6 +43,30 @@ def test_a_configuration_at_the_limits_is_read(tmp_path):
     assert [*inputs.read_toml(tmp_path / "node.toml")] == ["a"]
 
 
+DOTS = "-." * 40 + "-"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"a = 1 # [{DOTS}",
+        f'a = "\\"{DOTS}"',
+        f"a = '{DOTS}'",
+        f'a = """\n"{DOTS}\n{DOTS}""""',
+        f"a = '''\n'{DOTS}\n{DOTS}''''",
+    ],
+)
+def test_only_the_dots_of_keys_are_levels(tmp_path, line, monkeypatch):
+    file = tmp_path / "node.toml"
+    file.write_text(line)
+    assert [*inputs.read_toml(file)] == ["a"]
+
+    monkeypatch.delattr("tomllib.loads")  # a long key must not reach the parser
+    file.write_text(f"{line}\n{DOTS} = 1")
+    with pytest.raises(ValueError, match=TOO_DEEP):
+        inputs.read_toml(file)
+
+
 def archive_of(directory, files):
     store = SnapshotStore(directory)
     store.open()
