@@ -17,6 +17,7 @@ import json
 import os
 import re
 import resource
+import secrets
 import subprocess
 import sys
 import tarfile
@@ -53,6 +54,8 @@ ROOT = Path(__file__).parent.parent
 CLI = [sys.executable, "-m", "dengine_sm.cli"]
 DEFAULTS = ServerSection()
 MIB = 1 << 20
+TOKEN = secrets.token_hex()
+"""The root token of the servers that need a login; the others ignore it."""
 
 
 @attrs.frozen
@@ -99,7 +102,7 @@ class Server:
         return int(re.findall(r"VmHWM:\s*(\d+)", status)[0]) >> 10
 
     def answers(self) -> bool:
-        with suppress(DEngineError), BlockingClient(self.address) as client:
+        with suppress(DEngineError), BlockingClient(self.address, token=TOKEN) as client:
             return bool(client.status()["running"])
         return False
 
@@ -144,6 +147,7 @@ class Request:
     has_room: bool = False
     """Whether `max_request_bytes` is raised, because it would otherwise refuse the input first."""
     prepare: Send | None = None
+    needs_login: bool = False
 
     def run(self, directory: Path) -> Row:
         options = ["--backend", "sqlite"]
@@ -152,6 +156,8 @@ class Request:
         settings = {"DENGINE_SM__SNAPSHOT__MIN_LOG_BYTES": "10GiB"}  # no snapshot adds CPU time
         if self.has_room:
             settings["DENGINE_SM__SERVER__MAX_REQUEST_BYTES"] = "32MiB"
+        if self.needs_login:
+            settings["DENGINE_SM__SERVER__ROOT_TOKEN"] = TOKEN
 
         with server_in(directory, options, settings) as server:
             if self.prepare is not None:
@@ -176,7 +182,7 @@ async def answer_of(send: Send, address: str) -> str:
 
 def calling(call: Callable[[Client], Awaitable[object]]) -> Send:
     async def send(address: str) -> object:
-        async with Client(address, timeout_s=120) as client:
+        async with Client(address, timeout_s=120, token=TOKEN) as client:
             return await call(client)
 
     return send
@@ -236,6 +242,13 @@ def call_with_references() -> bytes:
     for level in range(48, 0, -1):
         key = b"\xd8\x1c\x82" + key + b"\xd8\x1d" + encode(level)
     return b"\x84\x01\x63add\x81\xa1" + key + b"\x00\x67Printer"
+
+
+def colliding_keys() -> bytes:
+    """Return a map of almost 4 MiB, all of whose keys have the same hash in Python."""
+    count = 280_000
+    pairs = [encode(number * sys.hash_info.modulus) + b"\0" for number in range(count)]
+    return b"\xba" + count.to_bytes(4) + b"".join(pairs)
 
 
 LARGE_KEYS = [b"photo/%d" % number for number in range(TIMES * DEFAULTS.max_answer_bytes // MIB)]
@@ -331,6 +344,18 @@ REQUESTS = [
         has_room=True,
     ),
     Request(
+        "operations in a session, with a login",
+        calling(lambda client: client.apply([b"\x84\x05\x01\x01" + long_transaction()])),
+        "INVALID_ARGUMENT: too many operations",
+        has_room=True,
+        needs_login=True,
+    ),
+    Request(
+        "colliding keys",
+        calling(lambda client: client.apply([b"\x83\x01\x41k" + colliding_keys()])),
+        "REJECTED",
+    ),
+    Request(
         "operations of a transaction, etcd",
         transacting(lambda: etcd_transaction(ETCD_DELETE, [125, 125, 80, 2])),
         "too many operations",
@@ -375,7 +400,13 @@ REQUESTS = [
     Request(
         "shared references, Machine",
         calling(lambda client: client.apply([call_with_references()])),
-        "REJECTED",
+        "without references",
+        "Printer",
+    ),
+    Request(
+        "colliding keys, Machine",
+        calling(lambda client: client.apply([b"\x83\x01\x63add\x81" + colliding_keys()])),
+        "only strings as map keys",
         "Printer",
     ),
     Request(

@@ -7,6 +7,10 @@ and floats, which are not shortened: equal values may have different bytes there
 CBOR can refer to an earlier string or value, which `encode` never does. With such references, a few
 hundred bytes describe a value that takes forever to hash or to encode. So every decoder here
 refuses them, except `decode_logged_call`.
+
+Python hashes numbers and tuples predictably, so a map with crafted keys takes quadratic time to
+build. No command has such keys, because a call has each dict and set as an array. So the decoders
+of a client's bytes, which are named `foreign`, accept only strings as keys and as items of a set.
 """
 
 from __future__ import annotations
@@ -51,6 +55,10 @@ decode_prefix: Callable[[bytes | memoryview], Any] = partial(cbor2.loads, **_GUA
 decode_next: Callable[[IO[bytes]], Any] = partial(cbor2.load, **_GUARDS)
 """Decode the next item of a binary stream."""
 
+_FOREIGN_GUARDS = _GUARDS | {"strict_hashable_types": True}
+_load_foreign: Callable[[IO[bytes]], Any] = partial(cbor2.load, **_FOREIGN_GUARDS)
+_loads_foreign: Callable[[bytes], Any] = partial(cbor2.loads, **_FOREIGN_GUARDS)
+
 
 def encode_large(value: Any, size_bytes: int) -> bytes:
     """Encode a value of about `size_bytes`, or raise `MemoryError`.
@@ -93,6 +101,23 @@ def decode_any(data: bytes) -> Any:
         _refuse(data, exc)
 
 
+def split_foreign(data: bytes) -> tuple[Any, bytes]:
+    """Do what `split_first` does, but for a client's bytes."""
+    stream = io.BytesIO(data)
+    try:
+        return _load_foreign(stream), data[stream.tell() :]
+    except _MALFORMED as exc:
+        _refuse(data, exc)
+
+
+def decode_foreign(data: bytes) -> Any:
+    """Do what `decode_any` does, but for a client's bytes."""
+    try:
+        return _loads_foreign(data)
+    except _MALFORMED as exc:
+        _refuse(data, exc)
+
+
 def decode_logged_call(data: bytes) -> Any:
     """Do what `decode_any` does, but follow references.
 
@@ -123,14 +148,14 @@ def _first_cause(error: BaseException) -> BaseException:
     return error if error.__cause__ is None else _first_cause(error.__cause__)
 
 
-def decode(data: bytes) -> Any:
-    """Decode exactly one item that `encode` wrote.
+def decode(data: bytes, *, is_foreign: bool = False) -> Any:
+    """Decode exactly one item that `encode` wrote; `is_foreign` is for a client's bytes.
 
     Raises:
         ValueError: the bytes are anything else.
     """
     try:
-        value = decode_prefix(data)
+        value = _loads_foreign(data) if is_foreign else decode_prefix(data)
     except _MALFORMED as exc:
         _refuse(data, exc)
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from dengine_sm._base.call_format import names_machine
-from dengine_sm._base.codec import decode_any
+from dengine_sm._base.codec import decode_foreign
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._base.scratch import temporary_directory
@@ -136,7 +136,7 @@ class Commands:
         # A command for a `Machine` is a CBOR array of five or six items, which these bytes begin.
         if not self._evaluates and command.startswith((b"\x85", b"\x86")):
             with suppress(ValueError):
-                if names_machine(item := decode_any(command)) and item[3]:
+                if names_machine(item := decode_foreign(command)) and item[3]:
                     return "commands of a Machine"
 
         if not self._has_keys and _CHANGE.match(command):

@@ -86,7 +86,7 @@ from typing import Any, Literal, TypeAlias, get_args
 
 import attrs
 
-from dengine_sm._base.codec import decode, decode_any, encode
+from dengine_sm._base.codec import decode, decode_foreign, encode
 from dengine_sm._base.limits import MOST_OPERATIONS
 
 COMMAND_SET = "kv/3"
@@ -393,7 +393,7 @@ def check_operations(commands: Iterable[bytes]) -> None:
         # Each operation takes a byte or more, so a short command need not be decoded.
         if len(command) > MOST_OPERATIONS and _MAY_NEST.match(command):
             try:
-                array = decode_any(command)
+                array = decode_foreign(command)
             except ValueError:
                 continue  # the machine rejects it
             _check_count(array)
@@ -467,7 +467,7 @@ def decode_command(data: bytes) -> Command:
     Raises:
         ValueError: the bytes are no command of `kv/3` in deterministic encoding.
     """
-    array = decode(data)
+    array = decode(data, is_foreign=True)  # no command has a map, so the log reads as it always has
     try:
         command = _from_array(array, _COMMANDS, 0)
     except (TypeError, ValueError) as exc:

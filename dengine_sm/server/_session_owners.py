@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from dengine_sm import kv
 from dengine_sm._base.call_format import GUARDED_SESSION, names_machine
-from dengine_sm._base.codec import encode, split_first
+from dengine_sm._base.codec import encode, split_foreign
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.threads import awaited
@@ -42,7 +42,7 @@ from dengine_sm.log._envelopes import SESSION_UNKNOWN, Envelope
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.rpc import Call, RpcError, Status
-from dengine_sm.server._calls import command_result
+from dengine_sm.server._calls import command_result, commands_of
 from dengine_sm.users import ROOT
 
 if TYPE_CHECKING:
@@ -100,7 +100,8 @@ def _apply_commands(
         if any(command.startswith(starts) for command in request.commands):
             return _apply_to_keys(node, caller, request, run)
     elif not caller.is_root and offered(machine, SupportsEvaluation) is not None:
-        request.commands[:] = [_for_machine(caller.name, command) for command in request.commands]
+        commands = commands_of(request, has_keys=False)
+        request.commands[:] = [_for_machine(caller.name, command) for command in commands]
     return run()
 
 
@@ -163,7 +164,7 @@ def _for_machine(user: str, command: bytes) -> bytes:
         return session_id < GUARDED_SESSION or _is_id_of(user, session_id)
 
     try:
-        item, suffix = split_first(command)
+        item, suffix = split_foreign(command)
     except ValueError:
         return command
 
@@ -183,7 +184,7 @@ async def _apply_to_keys(
     node: Node, caller: _Caller, request: node_pb.ApplyCommandsRequest, run: Callable[[], Any]
 ) -> Any:
     own_base = _OWNED | _hash_of(caller.name, _OWNER_HASH_BITS) << _SEQUENCE_BITS
-    commands = list(request.commands)
+    commands = commands_of(request, has_keys=True)
     in_sessions = _in_sessions(commands)
     bases = await _bases_of(node, {command.session_id for command in in_sessions.values()})
 

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -27,17 +28,20 @@ from dengine_sm import (
 from dengine_sm._base import codec
 from dengine_sm._base.limits import MOST_COMMANDS, MOST_KEYS
 from dengine_sm.api import field_head
+from dengine_sm.application import result_of
 from dengine_sm.application._hosted.server import arguments
 from dengine_sm.application._model import result_size
 from dengine_sm.client import Client
-from dengine_sm.config import NodeSection
+from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.etcd import _kv, _watch
 from dengine_sm.etcd.messages import pb
-from dengine_sm.kv import Put, Transaction, _commands, encode_command
+from dengine_sm.kv import InSession, Put, Transaction, _commands, encode_command
 from dengine_sm.node._commands import result_limit
 from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer, _calls
+from dengine_sm.users import User, change_users, hash_token
 
+ROOT_TOKEN = "of the settings, and long enough"
 RESULT_BYTES = 2 << 20
 """A smaller limit of results, which is still above what a session keeps."""
 
@@ -81,12 +85,62 @@ FRACTION = b"\xd8\x1e\x82\x01\x02"
 
 @pytest.mark.parametrize("data", [SHARED_VALUE, SHARED_STRING, FRACTION])
 @pytest.mark.parametrize(
-    "name", ["decode", "decode_any", "decode_pair", "decode_prefix", "split_first"]
+    "name",
+    [
+        "decode",
+        "decode_any",
+        "decode_foreign",
+        "decode_pair",
+        "decode_prefix",
+        "split_first",
+        "split_foreign",
+    ],
 )
 def test_no_decoder_follows_references(name, data):
     assert codec.decode_logged_call(data)
     with pytest.raises((ValueError, codec.cbor2.CBORDecodeError)):
         getattr(codec, name)(data)
+
+
+# Keys whose hashes can collide
+
+
+@pytest.mark.parametrize("value", [{2**70: 0}, {(1, 2): 0}, {2**70}])
+def test_only_stored_bytes_may_have_keys_that_are_not_strings(value):
+    data = codec.encode(value)
+    assert codec.decode(data) == codec.decode_any(data) == codec.split_first(data)[0] == value
+
+    for decode in codec.decode_foreign, codec.split_foreign, _commands.decode_command:
+        with pytest.raises(ValueError, match="not CBOR"):
+            decode(data)
+
+
+class Counter(Machine):
+    @command
+    def count(self, plain: list[int], keys: dict[int, UUID], items: set[UUID]) -> int:
+        return len(plain) + len(keys) + len(items)
+
+    @query
+    def first(self, plain: list[int]) -> int:
+        return plain[0]
+
+
+async def test_a_call_may_have_any_dict_and_set(tmp_path):
+    keys = {2**70 + number: uuid4() for number in range(1000)}
+    async with serving(tmp_path, Counter) as (_, client):
+        assert await client.execute(Counter.count, [*keys], keys, {*keys.values()}) == 3000
+
+
+@pytest.mark.parametrize("argument", [SHARED_VALUE, SHARED_STRING, codec.encode({2**70: 0})])
+async def test_the_refusal_of_an_undecodable_call_has_the_reason(tmp_path, argument):
+    reason = "without references, and with only strings as map keys"
+    async with serving(tmp_path, Counter) as (_, client):
+        [result] = await client.apply([b"\x83\x01\x65count\x81" + argument])
+        with pytest.raises(Rejected, match=reason):
+            result_of(Counter.count, result)
+
+        with pytest.raises(TypeError, match=reason):
+            await client._query(b"\x83\x01\x65first\x81" + argument)
 
 
 # Reads of many keys
@@ -226,6 +280,26 @@ async def test_operations_are_counted_on_arrival_and_not_in_the_log(tmp_path, mo
         assert (await node.propose(large)).succeeded
 
 
+@pytest.mark.parametrize("token", [ROOT_TOKEN, "shop"])
+async def test_a_login_does_not_change_how_operations_are_refused(tmp_path, token, monkeypatch):
+    puts = tuple(Put(key, b"") for key in KEYS[:11])
+    large = encode_command(InSession(1, 1, Transaction((), puts)))
+    monkeypatch.setattr(_commands, "MOST_OPERATIONS", 10)
+
+    # The user lacks the rights too, but finding that out would mean decoding all operations.
+    shop = User("shop", tokens=(hash_token("shop"),))
+    config = NodeConfig(NodeSection(data_dir=tmp_path), server=ServerSection(root_token=ROOT_TOKEN))
+    async with (
+        NodeBuilder(config).build() as node,
+        NodeServer(node) as server,
+        Client(server.address, token=token) as client,
+    ):
+        await change_users(node.propose, lambda users: users.with_user(shop))
+        with pytest.raises(ClientError, match="INVALID_ARGUMENT: too many operations") as refusal:
+            await client.apply([large])
+        assert refusal.value.outcome_known
+
+
 async def test_a_watch_past_the_limit_is_refused_alone(tmp_path, monkeypatch):
     monkeypatch.setattr(_watch, "MOST_WATCHES", 2)
     async with serving(tmp_path) as (_, client), AsyncExitStack() as stack:
@@ -271,6 +345,11 @@ class Printer(Machine):
         return Report(pages={1: [Page("x" * (size // 4))] * 4})
 
     @command
+    def draw(self, size: int) -> str:
+        self.jobs += 1
+        return "\N{PRINTER}" * (size // 4) + "x" * (size % 4)
+
+    @command
     def jam(self, size: int) -> bool:
         self.jobs += 1
         if size > RESULT_BYTES:
@@ -286,7 +365,7 @@ class Printer(Machine):
         return self.jobs
 
 
-@pytest.mark.parametrize("method", [Printer.print, Printer.report, Printer.jam])
+@pytest.mark.parametrize("method", [Printer.print, Printer.report, Printer.draw, Printer.jam])
 async def test_an_oversized_result_rolls_a_command_back(tmp_path, method, caplog):
     async with serving(tmp_path, Printer) as (node, client):
         for caller in node, client, node.once("a"), client.once("a"):

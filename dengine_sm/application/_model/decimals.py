@@ -11,7 +11,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, TypeVar
 
-from dengine_sm._base.codec import decode_any, encode
+from dengine_sm._base.codec import decode_foreign, encode
 
 T = TypeVar("T")
 
@@ -54,7 +54,7 @@ def context_in(suffix: bytes) -> decimal.Context | None:
     try:
         if not suffix:
             return None
-        described = decode_any(suffix)
+        described = decode_foreign(suffix)
         if type(described) is not list:
             return None
 

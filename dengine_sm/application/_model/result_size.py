@@ -15,7 +15,8 @@ _SCALARS = frozenset([NoneType, bool, int, float])
 _TEXTS = (str, bytes, bytearray)
 _COLLECTIONS = (list, tuple, set, frozenset, deque, MappingView)
 _VALUE_BYTES = 8
-"""What each value inside a result counts, in addition to its own characters or bytes."""
+"""What each value inside a result counts, in addition to its own bytes."""
+_PIECE_CHARS = 1 << 18
 
 
 class ResultTooLargeError(Exception):
@@ -49,11 +50,22 @@ def _room_after(values: Collection[object], room_bytes: int) -> int:
     for value in values:
         if room_bytes < 0:
             break
-        if isinstance(value, _TEXTS):
+        if isinstance(value, str) and not value.isascii():
+            room_bytes = _room_after_text(value, room_bytes)
+        elif isinstance(value, _TEXTS):
             room_bytes -= len(value)
         elif type(value) not in _SCALARS:
             parts = _parts_of(value)
             room_bytes = _room_after(parts, room_bytes - _VALUE_BYTES * len(parts))
+    return room_bytes
+
+
+def _room_after_text(text: str, room_bytes: int) -> int:
+    """Subtract a text's size in UTF-8, which is measured in pieces to avoid a copy of all of it."""
+    for start in range(0, len(text), _PIECE_CHARS):
+        if room_bytes < 0:
+            break
+        room_bytes -= len(text[start : start + _PIECE_CHARS].encode(errors="surrogatepass"))
     return room_bytes
 
 

@@ -33,7 +33,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Literal
 
 from dengine_sm._base import tracing
-from dengine_sm._base.codec import decode_any, encode, split_first
+from dengine_sm._base.codec import decode_foreign, encode, split_foreign
 from dengine_sm._base.tracing import API, PROVIDER, Carrier
 from dengine_sm.application._model.task_options import RetryAfter
 from dengine_sm.application.failures import Rejected
@@ -53,8 +53,8 @@ def suffix() -> bytes:
 def parent_in(suffix: bytes) -> Carrier:
     """Return the trace context from the bytes that follow an encoded call, or an empty one."""
     try:
-        item, rest = split_first(suffix)
-        return tracing.carrier_in(decode_any(rest) if type(item) is list else item)
+        item, rest = split_foreign(suffix)
+        return tracing.carrier_in(decode_foreign(rest) if type(item) is list else item)
     except ValueError:
         return {}
 

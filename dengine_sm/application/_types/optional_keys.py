@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from dengine_sm._base.codec import decode_prefix, encode, split_first
+from dengine_sm._base.codec import decode_prefix, encode, split_foreign
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.shapes import RecordShape, parse_shape
 from dengine_sm.application._types.structures import TypedKeys
@@ -74,7 +74,7 @@ def optional_keys_in(types: Sequence[Type]) -> tuple[list[OptionalKey], bytes]:
 def _listed_in(suffix: bytes) -> list[object] | None:
     with suppress(ValueError):
         while suffix:
-            item, suffix = split_first(suffix)
+            item, suffix = split_foreign(suffix)
             if type(item) is dict and type(keys := item.get("keys")) is list:
                 return keys
     return None

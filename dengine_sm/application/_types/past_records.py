@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
-from dengine_sm._base.codec import decode_any, encode, split_first
+from dengine_sm._base.codec import decode_foreign, encode, split_foreign
 from dengine_sm.application._types.copies import RecordData, content_of, newer_values
 from dengine_sm.application._types.passed_on import passed_on
 from dengine_sm.application._types.record_origins import ORIGINS, Carrier, Origins, arguments_in
@@ -166,7 +166,7 @@ class PutBack(NamedTuple):
         """
         while suffix:
             try:
-                item, suffix = split_first(suffix)
+                item, suffix = split_foreign(suffix)
             except ValueError:
                 return None
             if type(item) is bytes:
@@ -179,7 +179,7 @@ class PutBack(NamedTuple):
         `types` are the types of the command's parameters, and `decode` is the command's
         `Operation.decode`.
         """
-        shapes, copies = decode_any(self.described)
+        shapes, copies = decode_foreign(self.described)
         codecs = dict(zip(types, map(_codec_of, types, shapes), strict=False))
         decode = partial(decode, codec_of=lambda type_: codecs.get(type_) or call_codec(type_))
         originals = [(cls, dict(newer)) for (cls, *_), newer in copies]
