@@ -92,5 +92,6 @@ def own_files(directory: Path) -> list[Path]:
     if len(paths) > 2 or any(is_clutter(path.name) for path in paths):
         with suppress_unless_shortage(SnapshotError, StorageError):
             names = covered_names(directory, describe(directory).metadata.checksum) or ()
-            return [path for path in paths if path.name in (METADATA, *names)]
+            own_names = {METADATA, *names}
+            return [path for path in paths if path.name in own_names]
     return [path for path in paths if path.is_file() and not is_clutter(path.name)]
