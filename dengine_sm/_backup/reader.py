@@ -145,6 +145,8 @@ class InContinuousBackup:
         """
         names = self._settled(names)
         self._listings = layout.by_branch(names)
+        self._settings: dict[int, dict[str, Any] | None] = {}
+        """The results of `settings_of`, so that a restore downloads each backup mark once."""
         self.catalog = Catalog(self._target, self._listings, self._known)
         self.numbers = [*self._listings]
         if not self.numbers:
@@ -260,8 +262,13 @@ class InContinuousBackup:
         A branch on which no node has started yet has the settings of its parent.
         """
         for span in reversed(self._spans):
-            is_later = span.branch.start.index > index
-            if not is_later and (settings := self.settings_of(span.branch.number)) is not None:
+            if span.branch.start.index > index:
+                continue
+
+            number = span.branch.number
+            if number not in self._settings:
+                self._settings[number] = self.settings_of(number)
+            if (settings := self._settings[number]) is not None:
                 return settings
         return {}
 
