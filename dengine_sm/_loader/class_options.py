@@ -35,7 +35,8 @@ def options_parameter(factory: Factory) -> Parameter | None:
     """Return the parameter named `options`, or else the one after the directory; None if none."""
     if isinstance(factory, partial) and not factory.args:
         own = options_parameter(factory.func)
-        return own and own.replace(default=factory.keywords.get(own.name, own.default))
+        if own is not None and own.name == "options":
+            return own.replace(default=factory.keywords.get(own.name, own.default))
 
     parameters = _parameters_of(factory)
     for parameter in parameters:
@@ -51,11 +52,19 @@ def options_parameter(factory: Factory) -> Parameter | None:
 def takes_no_options(factory: Factory) -> bool:
     """Tell whether a class is sure to get no options; a function may get them from anywhere."""
     cls = factory.func if isinstance(factory, partial) else factory
-    if not isinstance(cls, type) or options_parameter(cls):
+    if not isinstance(cls, type):
         return False
+    if _function_of(cls) is object.__init__:
+        return True
 
-    is_inherited = _function_of(cls) is object.__init__
-    return is_inherited or all(one.kind not in _VARIADIC for one in _parameters_of(cls))
+    # A backend's factory may pass an option to any parameter apart from the directory.
+    match _parameters_of(cls):
+        case []:
+            return True
+        case [only]:
+            is_required = only.kind in _POSITIONAL and only.default is only.empty
+            return only.name == "directory" or (is_required and factory is cls)
+    return False
 
 
 def default_options(factory: Factory) -> object | None:

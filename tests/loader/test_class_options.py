@@ -82,6 +82,16 @@ class PassingOn(Usual):
         super().__init__(**keywords)
 
 
+class Unpacked(Plain):
+    def __init__(self, *, rate=1):
+        self._rate = rate
+
+
+class Pooled(Wallet):
+    def __init__(self, directory, pool: Pool):
+        super().__init__(directory)
+
+
 class Whole(Wallet):
     def __init__(self, directory, options: RequiredOptions):
         super().__init__(directory)
@@ -114,7 +124,7 @@ def test_a_class_that_no_longer_has_an_option_drops_it(total_after, later):
     assert total_after(Points) == 20
 
 
-@pytest.mark.parametrize("later", [Usual, PassingOn])
+@pytest.mark.parametrize("later", [Usual, PassingOn, Unpacked])
 def test_a_class_that_may_still_have_an_option_is_refused(total_after, later):
     total_after(Points, 2, rate=10)
 
@@ -159,3 +169,9 @@ def test_a_partial_keeps_its_required_options_and_shows_no_value():
     assert options == RequiredOptions(Pool(731), rate=2)
     assert source.name == source.options.backend == "Whole"
     assert source.options.changed == {"pool", "rate"}
+
+
+def test_another_argument_of_a_partial_is_no_option():
+    source, options = class_source(partial(Pooled, pool=Pool(2)), StateMachineSection())
+
+    assert (options, source.options.changed) == (None, set())

@@ -87,8 +87,8 @@ def require_options(source: MachineSource, noted: NotedOptions) -> None:
 
         raise MissingOptionsError(
             f"the data was written with {missing}, which this configuration lacks, and a default "
-            f"could {risk}. {_TO_GIVE} To do without, give the default value once, or set "
-            f"{_forgetting(missing)}{when}. Nothing was changed"
+            f"could {risk}. {_TO_GIVE} To do without, give the default value once in that "
+            f"section, or set {_forgetting(missing)}{when}. Nothing was changed"
         )
 
 
