@@ -123,9 +123,11 @@ async def flap_alone(host, appends=None):
 
 
 async def hang_a_read(host):
-    if host.has_hung or host.has_been_silent:  # each read that hangs doubles the node's patience
+    # Each read that hangs doubles the node's patience.
+    if host.hung_until_s > 0 or host.has_been_silent:
         return
-    host.has_hung = True
+
+    host.hung_until_s = now() + 1.5 + _READ_LIMIT_S
     with host.trouble("waits for a read"):
         with host.trouble("begins a read that hangs", hangs_read=True):
             await asyncio.sleep(1.5)
