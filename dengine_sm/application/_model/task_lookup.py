@@ -31,7 +31,7 @@ def task_marks(signatures: Iterable[TaskSignature]) -> set[str]:
     for signature in signatures:
         for module, task in [*Task._known.get(signature.name, {}).items()]:
             if module not in signature.namesakes:
-                with suppress(TypeError, NameError):  # A wrong annotation fails the task itself.
+                with suppress(Exception):  # A wrong annotation fails the task itself.
                     marks |= task._marks
     return marks
 

@@ -7,7 +7,7 @@ from support.applications import application_of, node_of, program
 from support.migrations import deployed, rows_of, shop
 from support.polling import until_async
 
-from dengine_sm import CommandFailed
+from dengine_sm import CommandFailed, Rejected
 from dengine_sm.application._model.hidden_text import without_text
 from dengine_sm.application._tasks import admin
 from dengine_sm.application.failures import ConversionFailed
@@ -100,6 +100,19 @@ async def test_a_first_mark_hides_the_errors_that_were_stored_before(tmp_path, c
             [task], _ = admin.page(scope, "tasks", "")
 
     assert task["error"] == "ExceptionGroup"
+
+
+async def test_a_wrong_annotation_of_a_stored_task_stops_no_other_command(tmp_path, caplog):
+    await crash_everything(shop_with(), tmp_path, caplog)
+    mistyped = program(
+        SHOP.replace("Annotated[str, TASK_MARK]", "'timedelta.Missing'")
+        .replace("FIELD_MARK", "None")
+        .replace("KEY", "str")
+    ).Shop
+
+    async with node_of(mistyped, tmp_path) as node:
+        with pytest.raises(Rejected):
+            await node.execute(mistyped.refuse, CARD)
 
 
 async def test_the_mark_of_a_task_is_stored_although_no_command_schedules_it(tmp_path, caplog):
