@@ -168,6 +168,17 @@ def test_a_secret_key_may_become_a_value_and_back():
     rekeyed("dict[str, S]", "dict[S, str]")
 
 
+def test_a_secret_value_may_move_into_a_record_beside_a_plain_place():
+    body = """logins: dict[str, Login]; ids: dict[str, int]
+        @migration("t", fills=["logins", "ids"])
+        def move(self, key: str, old: str): self.logins[key] = Login(old); self.ids[key] = 1"""
+    before = marked_rows(shop("t: dict[str, S]", HEAD), "self.t['ann'] = 'sesame'")
+
+    machine = deployed(shop(body, records(Login="password: S")), before)
+
+    assert machine.ask("self.logins['ann'].password") == "sesame"
+
+
 # The search for texts
 
 IBANS = ["DE-12345", "DE-67890"]

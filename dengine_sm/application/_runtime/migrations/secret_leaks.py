@@ -45,6 +45,8 @@ _LEAST_EVIDENCE = 16
 """How many characters the found secrets need in all; a single word may match by chance."""
 _SAMPLE = 1000
 """How many secrets of each field are searched for."""
+_SEARCHED_ITEMS = 3000
+"""How many items of each written field are searched, because commands wait meanwhile."""
 
 _MIGRATION_ADVICE = (
     "If it gets no secret, leave the secret out of `old` with __dropped__, or fill that place "
@@ -152,8 +154,8 @@ class _Deploy:
         if not (secrets := set().union(*samples.values())):
             return
 
-        new = chain(self._timer_arguments(), *(self._texts(self._after[name]) for name in written))
-        found = _found_in(new, secrets)
+        new = [self._texts(self._after[name], _SEARCHED_ITEMS) for name in written]
+        found = _found_in(chain(self._timer_arguments(), *new), secrets)
         if not found:
             return
 
@@ -190,10 +192,10 @@ class _Deploy:
                 shape = marked(parse_shape(stored), self._marks, place)
                 yield from self._within(Place(place), shape, data)
 
-    def _texts(self, field: StoredField) -> Iterator[_Text]:
+    def _texts(self, field: StoredField, most_items: int | None = None) -> Iterator[_Text]:
         keys = Place(field.name, is_in_key=True)
         values = Place(field.name)
-        for key, packed in field._packed_items():
+        for key, packed in islice(field._packed_items(), most_items):
             if field.key_shape and field.kind != "list":
                 yield from self._within(keys, field.key_shape, key)
             _, shape, data = field.unpack(packed)

@@ -88,29 +88,14 @@ def lacking_marks(
 
     public_names = {place.name for place in old if not place.is_marked}
     new = [place for place in unmarked if place.name not in public_names]
+    positions = {secret.position for secret in secrets}
     if _count(marked) >= _count(secrets):
         secret_names = {secret.name for secret in secrets if secret.path}
         new = [place for place in new if place.name in secret_names]
+        # A whole key or value has the position of every other one, so that tells nothing.
+        positions = {(is_in_key, path) for is_in_key, path in positions if path}
 
-    positions = {secret.position for secret in secrets if not _has_moved(secret, secrets, marked)}
     return {*map(str, new), *(str(place) for place in unmarked if place.position in positions)}
-
-
-def _has_moved(secret: Place, secrets: Collection[Place], marked: Collection[Place]) -> bool:
-    """Tell whether a secret that is a whole key or value has a marked place to go to.
-
-    That is the same position in one of the filled fields, or a further mark on the other side, as
-    when a key becomes a value.
-    """
-    _, path = secret.position
-    if path:
-        return False
-
-    def on_other_side(places: Collection[Place]) -> int:
-        return _count(place for place in places if place.is_in_key != secret.is_in_key)
-
-    is_kept = any(place.position == secret.position for place in marked)
-    return is_kept or on_other_side(marked) > on_other_side(secrets)
 
 
 def _count(places: Iterable[Place]) -> int:
