@@ -48,7 +48,6 @@ from dengine_sm.snapshots import _archive
 TIMES = 10
 MEMORY_BYTES = 1 << 30
 MOST_CPU_S = 2.0
-TOO_SLOW = "too slow"
 
 ROOT = Path(__file__).parent.parent
 CLI = [sys.executable, "-m", "dengine_sm.cli"]
@@ -72,7 +71,7 @@ class Row:
 def judged(name: str, cpu_s: float, peak_mib: int, message: str, expected: str, log: str) -> Row:
     faults = {
         "not refused as expected": not re.search(expected, message),
-        TOO_SLOW: cpu_s > MOST_CPU_S,
+        "too slow": cpu_s > MOST_CPU_S,
         "traceback": "Traceback" in log,
     }
     return Row(name, cpu_s, peak_mib, message, [fault for fault, holds in faults.items() if holds])
@@ -451,8 +450,6 @@ class File:
     expected: str
     setup: str = ""
     """A Python program that creates the data directory."""
-    is_skipped: bool = False
-    """Whether the tool skips the input, and so has to read to its end, however long that takes."""
 
     def run(self, directory: Path) -> Row:
         if self.setup:
@@ -475,10 +472,7 @@ class File:
         log = output.read_text().replace(f"{directory}/", "")
         message = next((line for line in log.splitlines() if self.expected in line), log[-300:])
         cpu_s = usage.ru_utime + usage.ru_stime
-        row = judged(self.name, cpu_s, usage.ru_maxrss >> 10, message, self.expected, log)
-        if self.is_skipped and TOO_SLOW in row.faults:
-            row.faults.remove(TOO_SLOW)
-        return row
+        return judged(self.name, cpu_s, usage.ru_maxrss >> 10, message, self.expected, log)
 
 
 def padded(head: bytes, size_bytes: int, tail: bytes = b"") -> Callable[[Path], None]:
@@ -490,6 +484,11 @@ def padded(head: bytes, size_bytes: int, tail: bytes = b"") -> Callable[[Path], 
             file.truncate(len(head) + size_bytes)
             file.seek(0, os.SEEK_END)
             file.write(tail)
+
+        # The first read of a hole fills the page cache, which a written file has in it already.
+        with open(path, "rb") as file:
+            while file.read(1 << 20):
+                pass
 
     return write
 
@@ -568,7 +567,6 @@ FILES = [
         padded(PUT, TIMES * _load_file._MAX_LINE_CHARS),
         LOAD,
         "longer than",
-        is_skipped=True,
     ),
     File(
         "array of load",
