@@ -185,13 +185,13 @@ IBANS = ["DE-12345", "DE-67890"]
 KEPT = "pins: list[S]; key: S = 'sk-0123456789abcdef'"
 
 
-def split(move, secrets=IBANS):
+def split(move, secrets=IBANS, added="open: dict[str, Any]"):
     """Deploy a migration that has a marked place for its secret, but may also write others."""
     types = records(Old="name: str; iban: S", New="name: str")
     fill = f"for one in {secrets}: self.t.add(Old('Ann@Example.com', one)); self.pins.append(one)"
     rows = marked_rows(shop(f"t: Table[int, Old]; {KEPT}", types), fill)
-    body = f"""t: Table[int, New]; {KEPT}; safe: dict[int, S]; open: dict[str, Any]
-        @migration("t.iban", fills=["safe", "open"])
+    body = f"""t: Table[int, New]; {KEPT}; safe: dict[int, S]; {added}
+        @migration("t.iban", fills=["safe", {added.partition(":")[0]!r}])
         def split(self, k: int, old: Old): self.safe[k] = old.iban; {move}"""
     return deployed(shop(body, types), rows)
 
@@ -209,6 +209,14 @@ def split(move, secrets=IBANS):
 def test_the_texts_of_secrets_may_reach_no_unmarked_place(move, place):
     with refused("split", place):
         split(move)
+
+
+@pytest.mark.slow
+def test_a_large_table_is_searched_to_its_end():
+    secrets = "[f'{n * 7919 % 8009:04}-secret' for n in range(8000)]"
+
+    with refused("split", "the keys of by_iban"):
+        split("self.by_iban[old.iban] = k", secrets, "by_iban: Table[str, int]")
 
 
 @pytest.mark.parametrize(("source", "value"), [("pins", "self.pins[k - 1]"), ("key", "self.key")])

@@ -45,8 +45,8 @@ _LEAST_EVIDENCE = 16
 """How many characters the found secrets need in all; a single word may match by chance."""
 _SAMPLE = 1000
 """How many secrets of each field are searched for."""
-_SEARCHED_ITEMS = 3000
-"""How many items of each written field are searched, because commands wait meanwhile."""
+_FEW_STARTS = 50
+"""Looking for this many texts with `in` is faster than a loop over a text's characters."""
 
 _MIGRATION_ADVICE = (
     "If it gets no secret, leave the secret out of `old` with __dropped__, or fill that place "
@@ -154,7 +154,7 @@ class _Deploy:
         if not (secrets := set().union(*samples.values())):
             return
 
-        new = [self._texts(self._after[name], _SEARCHED_ITEMS) for name in written]
+        new = [self._texts(self._after[name]) for name in written]
         found = _found_in(chain(self._timer_arguments(), *new), secrets)
         if not found:
             return
@@ -192,10 +192,10 @@ class _Deploy:
                 shape = marked(parse_shape(stored), self._marks, place)
                 yield from self._within(Place(place), shape, data)
 
-    def _texts(self, field: StoredField, most_items: int | None = None) -> Iterator[_Text]:
+    def _texts(self, field: StoredField) -> Iterator[_Text]:
         keys = Place(field.name, is_in_key=True)
         values = Place(field.name)
-        for key, packed in islice(field._packed_items(), most_items):
+        for key, packed in field._packed_items():
             if field.key_shape and field.kind != "list":
                 yield from self._within(keys, field.key_shape, key)
             _, shape, data = field.unpack(packed)
@@ -240,18 +240,24 @@ def _text_of(data: object) -> str:
     return data if type(data) is str else ""
 
 
-def _found_in(texts: Iterable[_Text], secrets: Iterable[str]) -> dict[Place, set[str]]:
+def _found_in(texts: Iterable[_Text], secrets: set[str]) -> dict[Place, set[str]]:
     """Return the secrets that the texts of each unmarked place contain."""
-    by_start = defaultdict(list)
+    lengths_by_start = defaultdict(set)
     for secret in secrets:
-        by_start[secret[:_SHORTEST_SECRET]].append(secret)
+        lengths_by_start[secret[:_SHORTEST_SECRET]].add(len(secret))
+    has_few_starts = len(lengths_by_start) <= _FEW_STARTS
 
     found: defaultdict[Place, set[str]] = defaultdict(set)
     for place, text in texts:
-        for start in () if place.is_marked else range(len(text) - _SHORTEST_SECRET + 1):
-            for secret in by_start.get(text[start : start + _SHORTEST_SECRET], ()):
-                if text.startswith(secret, start):
-                    found[place].add(secret)
+        if place.is_marked:
+            continue
+        if has_few_starts and not any(start in text for start in lengths_by_start):
+            continue
+
+        for offset in range(len(text) - _SHORTEST_SECRET + 1):
+            for length in lengths_by_start.get(text[offset : offset + _SHORTEST_SECRET], ()):
+                if (part := text[offset : offset + length]) in secrets:
+                    found[place].add(part)
     return found
 
 
