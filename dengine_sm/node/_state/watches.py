@@ -37,10 +37,14 @@ def note_install(machine: StateMachine) -> None:
         watch.origins.note(machine, by_commands=True)
 
 
-async def before_pin(machine: StateMachine) -> None:
-    """Tell a machine's watch that the machine is about to pin its state for a snapshot."""
+def before_pin(machine: StateMachine) -> None:
+    """Tell a machine's watch that the machine is about to pin its state for a snapshot.
+
+    This must not suspend, or the kit's cancellation of a snapshot would come before the pin. Its
+    cost follows the size of the empty state.
+    """
     if watch := WATCHES.get(id(machine)):
-        await in_thread(watch.before_save, machine)
+        watch.before_save(machine)
 
 
 async def after_pin(machine: StateMachine, last_included: LogId) -> None:
