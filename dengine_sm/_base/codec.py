@@ -80,54 +80,41 @@ def decode_pair(data: bytes) -> tuple[Any, Any]:
     return first, decode_next(stream) if stream.tell() < len(data) else None
 
 
-def split_first(data: bytes) -> tuple[Any, bytes]:
-    """Decode the first item of untrusted bytes, and return it with the bytes that follow it."""
+def _split_with(load: Callable[[IO[bytes]], Any], data: bytes) -> tuple[Any, bytes]:
     stream = io.BytesIO(data)
     try:
-        return decode_next(stream), data[stream.tell() :]
+        return load(stream), data[stream.tell() :]
     except _MALFORMED as exc:
         _refuse(data, exc)
 
 
-def decode_any(data: bytes) -> Any:
-    """Decode the first item of bytes that anybody may have written.
-
-    Raises:
-        ValueError: the bytes are not valid CBOR.
-    """
+def _decode_with(loads: Callable[[bytes], Any], data: bytes) -> Any:
     try:
-        return decode_prefix(data)
+        return loads(data)
     except _MALFORMED as exc:
         _refuse(data, exc)
 
 
-def split_foreign(data: bytes) -> tuple[Any, bytes]:
-    """Do what `split_first` does, but for a client's bytes."""
-    stream = io.BytesIO(data)
-    try:
-        return _load_foreign(stream), data[stream.tell() :]
-    except _MALFORMED as exc:
-        _refuse(data, exc)
+split_first: Callable[[bytes], tuple[Any, bytes]] = partial(_split_with, decode_next)
+"""Decode the first item of untrusted bytes, and return it with the bytes that follow it."""
 
+decode_any: Callable[[bytes], Any] = partial(_decode_with, decode_prefix)
+"""Decode the first item of bytes that anybody may have written; raise `ValueError` unless they are
+valid CBOR.
+"""
 
-def decode_foreign(data: bytes) -> Any:
-    """Do what `decode_any` does, but for a client's bytes."""
-    try:
-        return _loads_foreign(data)
-    except _MALFORMED as exc:
-        _refuse(data, exc)
+split_foreign: Callable[[bytes], tuple[Any, bytes]] = partial(_split_with, _load_foreign)
+"""Do what `split_first` does, but for a client's bytes."""
 
+decode_foreign: Callable[[bytes], Any] = partial(_decode_with, _loads_foreign)
+"""Do what `decode_any` does, but for a client's bytes."""
 
-def decode_logged_call(data: bytes) -> Any:
-    """Do what `decode_any` does, but follow references.
+decode_logged_call: Callable[[bytes], Any] = partial(_decode_with, cbor2.loads)
+"""Do what `decode_any` does, but follow references.
 
-    A log of the format `machine NAME/1` holds calls as their clients encoded them. A call with
-    references has run then, so it has to run in a replay too.
-    """
-    try:
-        return cbor2.loads(data)
-    except _MALFORMED as exc:
-        _refuse(data, exc)
+A log of the format `machine NAME/1` holds calls as their clients encoded them. A call with
+references has run then, so it has to run in a replay too.
+"""
 
 
 def _refuse(data: bytes, error: Exception) -> NoReturn:
