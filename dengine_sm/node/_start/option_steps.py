@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from dengine_sm._backup.earlier_options import write_periods
 from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.threads import in_thread
 from dengine_sm.node._core import NodeCore
@@ -74,9 +73,6 @@ async def note_options(core: NodeCore) -> None:
         return
 
     path = core.directory.path
-    if core.directory.is_new:  # `rm -r DATA/*` skips names that begin with a dot
-        await in_thread(write_periods, path, [])
-
     own = own_options(source)
     noted = _noted(core)
     if core.shared is not None:

@@ -167,7 +167,8 @@ class DataDirectory:
             # This is decided under the lock, because another node may have filled the directory.
             self.is_new = self.is_empty()
             if self.is_new:  # `rm -r DATA/*` skips names that begin with a dot
-                (self.path / OPTIONS).unlink(missing_ok=True)
+                for name in (OPTIONS, earlier_options.FILE):
+                    (self.path / name).unlink(missing_ok=True)
 
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
             self.is_restored = (self.log / "SYNCED").exists() and not has_run
