@@ -48,7 +48,9 @@ class Watch:
     def __init__(self, machine: object, ignored: Container[str] = ()) -> None:
         self._empty = Baseline(machine)
         self.origins = Origins(machine)
-        """Its caller tells it where commands and other calls alternate."""
+        """Knows which attributes commands have changed. The code that calls the machine has to tell
+        it whenever commands and other calls alternate.
+        """
         self._ignored = ignored
         self._changed: set[str] = set()
         self._saved = _Saved()
@@ -74,8 +76,11 @@ class Watch:
         saved.changes.update((name, changes[name]) for name in changes if name in self._changed)
 
     def _changes(self, machine: object) -> dict[str, Change]:
-        changes = self._empty.changes(machine).items()
-        return {name: one for name, one in changes if self.origins.may_commands_have_changed(name)}
+        return {
+            name: change
+            for name, change in self._empty.changes(machine).items()
+            if self.origins.may_commands_have_changed(name)
+        }
 
     def losses(self, machine: object, writer: Watch, last_included: LogId) -> list[str]:
         """Describe each attribute that this instance lacks, now that it has loaded a snapshot.

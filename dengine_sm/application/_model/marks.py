@@ -32,8 +32,12 @@ def marks_in(*types: Type) -> set[str]:
 
 def marks_of(*types: Type) -> set[str]:
     """Return the marks to store for some types: `marks_in`, and one for any `SecretStr` in them."""
-    classes = [cls for type_ in types for part in type_.reachable() for cls in part.classes]
-    return marks_in(*types) | ({TYPE_MARK} if any(map(is_secret, classes)) else set())
+    marks = marks_in(*types)
+
+    parts = [part for type_ in types for part in type_.reachable()]
+    if any(is_secret(cls) for part in parts for cls in part.classes):
+        marks.add(TYPE_MARK)
+    return marks
 
 
 @lru_cache(256)

@@ -22,7 +22,7 @@ LOST = "self.sold has changed, but loads as in the empty state"
 
 
 class Plain:
-    """It counts all commands, but saves only that count, and not the seats that it has sold."""
+    """A machine that saves only its count of commands, and not the seats that it has sold."""
 
     snapshot_format = "seats/1"
 

@@ -9,7 +9,7 @@ from dengine_sm import DataLossError
 
 
 class Forgetful(wallet(1)):
-    """Its install takes only the id from a snapshot."""
+    """A wallet whose install of a snapshot takes the log id, and ignores the state."""
 
     def load(self, path):
         return [*super().load(path)[:2], []]

@@ -122,12 +122,12 @@ class _Deploy:
         if not secrets:
             return set()
 
-        places = [
-            place
-            for name, *path in (fill.split(".") for fill in method.fills)
-            if name in self._after
-            for place in self._places(self._after[name], path)
-        ]
+        places: list[Place] = []
+        for fill in method.fills:
+            name, *path = fill.split(".")
+            if name in self._after:
+                places += self._places(self._after[name], path)
+
         old = [place for place in self._places(source) if not _is_secret_input(method, place)]
         return lacking_marks(secrets, old, places)
 
