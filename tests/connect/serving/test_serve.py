@@ -241,15 +241,16 @@ def test_a_rollback_has_its_unique_index_although_the_newer_code_keeps_the_node(
 @pytest.mark.slow
 def test_clients_of_one_computer_run_their_own_code(opened, url):  # noqa: F811
     class Edited(Declared):
-        def apply(self, command):
+        def query(self, query):  # another `apply` would stop this client at the first checksum
             return b"edited"
 
-    with opened(Declared, url).serve():
+    with opened(Declared, url).serve() as service:
+        service.execute(b"add 5")
         cron, notebook = opened(Declared, url), connect(Edited, url)
         with notebook:
-            answers = [one.execute(b"echo a") for one in (cron, notebook, cron)]
+            answers = [one.query(b"total") for one in (cron, notebook, cron)]
 
-    assert answers == [b"a", b"edited", b"a"]
+    assert answers == [b"5", b"edited", b"5"]
 
 
 @pytest.mark.slow
