@@ -10,15 +10,9 @@ from collections.abc import Callable
 import attrs
 
 from dengine_sm._base.format_names import MachineKind, kind_of
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.signatures import attribute
 from dengine_sm._capabilities import Capabilities
-
-_WARNING = (
-    "%s is taken for a key-value store, because its snapshot_format is %r. The node then records "
-    "no versions, keeps no sessions and tests no snapshots. Set has_key_value_commands = False if "
-    "it is a custom state machine, and True if it executes the commands of dengine_sm.kv"
-)
+from dengine_sm.errors import ConfigError
 
 
 @attrs.frozen
@@ -49,6 +43,9 @@ def _guessed_traits(machine: object) -> Traits:
 
     The API reference teaches the rule for a format named `kv/...`, at `snapshot_format`. The kind
     decides what a node stores, so another rule would change how it reads existing data.
+
+    Raises:
+        ConfigError: the format is named `kv/...`, and the machine does not say what it executes.
     """
     name = type(machine).__name__
     capabilities = Capabilities.of(machine, name)
@@ -61,5 +58,9 @@ def _guessed_traits(machine: object) -> Traits:
     if not has_store_name or has_keys is False:
         return CUSTOM
     if has_keys is None:
-        warn_once("dengine_sm.node", _WARNING, name, format)
+        raise ConfigError(
+            f"{name} has the snapshot_format {format!r}, like the key-value store, whose versions, "
+            "answers and snapshots the node does not check. Set has_key_value_commands = False if "
+            "it is a custom state machine, and True if it executes the commands of dengine_sm.kv"
+        )
     return Traits(MachineKind.KEY_VALUE)

@@ -1,7 +1,6 @@
 """A custom machine is treated as one, whatever its format is called."""
 
 import asyncio
-import logging
 
 import pytest
 from conformance.stores import Unsynced
@@ -11,7 +10,6 @@ from support.wallets import crash, node_of
 
 from dengine_sm import ConfigError, Machine, SimpleStateMachine, SnapshotError, connect
 from dengine_sm._base.format_names import MachineKind
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._traits import Traits, traits_of
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import UpgradeRequiredError
@@ -191,19 +189,14 @@ def test_the_tools_treat_it_as_any_custom_machine(tmp_path, format):
 
 
 @pytest.mark.parametrize(
-    ("declared", "kind", "warns"),
-    [
-        (None, MachineKind.KEY_VALUE, True),
-        (True, MachineKind.KEY_VALUE, False),
-        (False, MachineKind.CUSTOM, False),
-    ],
+    ("declared", "kind"), [(True, MachineKind.KEY_VALUE), (False, MachineKind.CUSTOM)]
 )
-def test_another_class_is_guessed_as_released_unless_it_says(caplog, declared, kind, warns):
+def test_another_class_with_the_name_of_the_store_has_to_say_what_it_is(declared, kind):
     class Own:
-        snapshot_format, has_key_value_commands = "kv/1", declared
+        snapshot_format = "kv/1"
 
-    warn_once.cache_clear()
-    with caplog.at_level(logging.WARNING):
-        assert traits_of(Own()).kind is kind
+    with pytest.raises(ConfigError, match="Set has_key_value_commands = False"):
+        traits_of(Own())
 
-    assert ("Set has_key_value_commands = False" in caplog.text) is warns
+    Own.has_key_value_commands = declared
+    assert traits_of(Own()).kind is kind

@@ -153,12 +153,15 @@ async def test_the_commands_of_an_unlisted_version_are_not_replayed(
     assert await run(wallet(next_version, survives, **rules), tmp_path) == ROWS[:1]
 
 
-async def test_an_unlisted_state_is_used_if_nothing_can_rebuild_it(tmp_path, caplog):
+@pytest.mark.parametrize("next_version", [1, 2])
+async def test_an_unlisted_state_is_refused_if_nothing_can_rebuild_it(tmp_path, next_version):
     await purged(wallet(1, Survives.KILL), tmp_path)
 
-    async with node_of(wallet(2, Survives.KILL, readable_formats=()), tmp_path) as node:
-        assert (await total(node), node.status().snapshot.format) == (15000, "wallet/2")
-    assert "starts on the stored state" in caplog.text
+    with pytest.raises(StorageFormatError, match="list it in readable_formats"):
+        await run(wallet(2, Survives.KILL, readable_formats=()), tmp_path)
+
+    async with node_of(wallet(next_version, Survives.KILL), tmp_path) as node:
+        assert await total(node) == 15000
 
 
 @both
