@@ -1,4 +1,4 @@
-"""Each production checklist, as printed, keeps a service up; `-s` shows the failed requests."""
+"""The checklist for production, as printed, keeps a service up; `-s` shows the failed requests."""
 
 import asyncio
 import importlib
@@ -26,8 +26,9 @@ from support.printed_files import named_files
 from dengine_sm import ClientError, DataLossError, IdempotencyKeyReused, connect, sandbox
 
 DOCS = Path(__file__).parents[2] / "docs"
-SHOP, WALLET = "applications/web-service.md", "plugins/run-in-production.md"
-CLUSTER = "### On a cluster"
+SHOP = (DOCS / "applications/web-service.md").read_text()
+CHECKLIST = (DOCS / "operate/production.md").read_text()
+CLUSTER = "## On a cluster"
 TIMEOUT_S = 10
 """Shorter than the default of `connect`, because a test's slow start has to outlast it."""
 
@@ -85,15 +86,12 @@ def app(environ, respond):
 
 
 class Guide:
-    """The code and the commands of a page, and which of its commands have not run yet."""
+    """The shop's code, the commands of a text, and which of these commands have not run yet."""
 
-    def __init__(self, name, first_heading):
-        self.page = (DOCS / name).read_text()
-        self.text = self.page.partition(first_heading)[2].partition(CLUSTER)[0]
-        self.modules = {Path(name).stem: code for name, code in named_files(self.page).items()}
-        self._lines = re.findall(
-            r"(?:dengine-sm \w+|kill|mkdir|gunicorn main:app) [^`\n]+", self.text
-        )
+    def __init__(self, text=""):
+        self.text = text
+        self.modules = {Path(name).stem: code for name, code in named_files(SHOP).items()}
+        self._lines = re.findall(r"(?:dengine-sm \w+|kill|mkdir|gunicorn main:app) [^`\n]+", text)
         self.unused = {*self._lines}
 
     def line(self, start):
@@ -110,6 +108,16 @@ class Guide:
             return subprocess.check_output(["sh", "-c", line], text=True)
         line = re.sub(r'"\$(\w+)"', lambda one: shlex.quote(os.environ[one[1]]), line)
         return cli(*shlex.split(line, comments=True)[1:], *more, code=code).stdout
+
+
+def checklist(*, is_for_shop):
+    """Return the checklist without the lines that run a command for the other example."""
+
+    def is_for_other(line):
+        is_command = line.strip().startswith(("dengine-sm", "gunicorn"))
+        return is_command and ("SHOP_" in line) != is_for_shop
+
+    return "\n".join(line for line in CHECKLIST.splitlines() if not is_for_other(line))
 
 
 def edited(text, old, new):
@@ -176,23 +184,21 @@ def workplace(tmp_path, monkeypatch):
 
 
 def test_there_is_no_other_checklist():
-    pages = [
-        one for one in DOCS.rglob("*.md") if re.search("(?mi)^##.*production", one.read_text())
-    ]
+    pages = [one.read_text() for one in DOCS.rglob("*.md")]
 
-    assert {*pages} == {DOCS / SHOP, DOCS / WALLET}
+    assert [page for page in pages if re.search("(?mi)^#+ .*production", page)] == [CHECKLIST]
 
 
 @pytest.mark.parametrize("module", ["rules", "tasks", "clients"])
 def test_any_module_of_the_shop_can_be_imported_first(module):
-    release_all(Guide(SHOP, "#").modules)
+    release_all(Guide().modules)
 
     importlib.import_module(module)
 
 
 @pytest.mark.slow
 def test_each_lifespan_shares_one_client_until_its_tasks_have_ended(mail):
-    modules = Guide(SHOP, "#").modules
+    modules = Guide().modules
     patient = "from datetime import timedelta\n@task(shutdown_grace=timedelta(seconds=20))"
     release_all(modules | {"tasks": edited(modules["tasks"], "@task", patient)})
     main = importlib.import_module("main")
@@ -221,7 +227,7 @@ def test_each_lifespan_shares_one_client_until_its_tasks_have_ended(mail):
 
 @pytest.mark.slow
 def test_the_events_of_a_receipt_follow_its_changes():
-    release_all(Guide(SHOP, "#").modules)
+    release_all(Guide().modules)
     main = importlib.import_module("main")
 
     async def follow():
@@ -236,7 +242,7 @@ def test_the_events_of_a_receipt_follow_its_changes():
 
 @pytest.mark.slow
 def test_an_outage_asks_for_a_retry_and_hides_its_cause():
-    release_all(Guide(SHOP, "#").modules)
+    release_all(Guide().modules)
     main = importlib.import_module("main")
 
     response = asyncio.run(main.refuse(None, ClientError("db1 is down", code="UNAVAILABLE")))
@@ -247,7 +253,7 @@ def test_an_outage_asks_for_a_retry_and_hides_its_cause():
 
 @pytest.mark.slow
 def test_a_retry_across_a_purge_is_not_answered_as_a_refusal():
-    release_all(Guide(SHOP, "#").modules)
+    release_all(Guide().modules)
     main = importlib.import_module("main")
 
     def status_of_a_retry(message_id):
@@ -264,7 +270,7 @@ def test_a_retry_across_a_purge_is_not_answered_as_a_refusal():
 
 @pytest.mark.slow
 def test_the_shop_on_a_cluster(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
-    guide = Guide(SHOP, CLUSTER)
+    guide = Guide(SHOP.partition(CLUSTER)[2])
     monkeypatch.setenv("DATABASE_URL", f"{postgres_dsn}?schema=shop")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     release_all(guide.modules)
@@ -286,7 +292,7 @@ def shop_releases(guide):
     rules = "from datetime import timedelta\n" + guide.modules["rules"] + SUBSCRIPTION
     clients = edited(guide.modules["clients"], "history=", f"timeout_s={TIMEOUT_S}, history=")
     main = edited(guide.modules["main"], "yield\n", "yield\n    print('lifespan has ended')\n")
-    main += "import os\n" + in_workers + SHOP_ROUTES.format(metrics=guide.code(".metrics()"))
+    main += "import os\n" + in_workers + SHOP_ROUTES.format(metrics=guide.code("shop.metrics()"))
     first = guide.modules | {"rules": rules, "clients": clients, "main": main}
     rules = edited(rules, "max_length=254)\n", 'max_length=254)\n    gate: str = "north"\n')
     rules = edited(rules, 'indexes=["email"]', 'indexes=["email", "seat"]')
@@ -321,7 +327,8 @@ def test_the_web_service(tmp_path, monkeypatch, mail):
         assert service.ask("/commands/end_month", True)
         until(lambda: str(receipts()).count("subscriber") > count, "the timer's task")
 
-    guide = Guide(SHOP, "## Run it with a backup")
+    on_a_directory = SHOP.partition("## Run it with a backup")[2].partition(CLUSTER)[0]
+    guide = Guide(on_a_directory + checklist(is_for_shop=True))
     monkeypatch.setenv("SHOP_DATA", str(data := tmp_path / "srv/data"))
     monkeypatch.setenv("SHOP_BACKUP", str(backup := tmp_path / "other-disk/shop"))
     first, second = shop_releases(guide)
@@ -398,18 +405,18 @@ def wallet_releases():
 
 @pytest.mark.slow
 def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa: F811 - the fixture
-    guide = Guide(WALLET, "in `main.py`:")
+    guide = Guide(checklist(is_for_shop=False))
     for name in ("DATABASE_URL", "REHEARSAL_URL"):
         monkeypatch.setenv(name, f"{postgres_dsn}?schema={name.lower()}")
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     settings = re.search(r"```py\n(.*?)```", guide.text, re.S)[1]
     settings = edited(settings, "history=", f"timeout_s={TIMEOUT_S}, history=")
-    calls = {"ready": guide.code(".status()"), "metrics": guide.code(".metrics()")}
+    calls = {"ready": guide.code(".status()"), "metrics": guide.code("wallet.metrics()")}
     release("main", SLOW_START + WALLET_APP.format(settings=settings, **calls))
     first, second, third = wallet_releases()
     release("wallet", first)
     with Service(guide.line("gunicorn")) as service:
-        service.start(FIRST_START="true")
+        service.start()
         service.wait_for_workers(2)
         assert re.search(r"(?mi)^ready +true", guide.run("status"))
         metrics = {*re.findall(r"(?m)^\w+", service.ask("/metrics"))}
