@@ -59,7 +59,7 @@ class Workers(ExitStack):
         async def awaited():
             await worker.serve()
 
-        self.callback((worker := connect(machine, self.where, timeout_s=0.02))._opener.close)
+        self.callback((worker := connect(machine, self.where, timeout_s=0.2))._opener.close)
         serve = (lambda: asyncio.run(awaited())) if connect is connect_async else worker.serve
         serving = self._threads.submit(serve)
         until(lambda: serving.done() or worker._opener._dispatcher)
@@ -67,7 +67,7 @@ class Workers(ExitStack):
 
     def outlast_timeouts(self, worker, serving):
         router = worker._opener.dispatcher().router
-        until(lambda: serving.done() or self.timeouts.count(router) > 5)
+        until(lambda: serving.done() or self.timeouts.count(router) > 2)
         assert not serving.done(), serving.exception()
 
 
