@@ -21,7 +21,7 @@ Letter case is ignored in units other than `M`, in booleans, in schemes, and in 
 differ only in case.
 
 A duration with two meanings is refused: `1 month` and `1y` vary in length, `1:30` may be hours or
-minutes, and `1,500s` may be 1500 or 1.5 seconds.
+minutes, `6M` may be minutes or months, and `1,500s` may be 1500 or 1.5 seconds.
 """
 
 from __future__ import annotations
@@ -40,7 +40,6 @@ from pathlib import Path
 from typing import Any, BinaryIO, TextIO
 
 from dengine_sm._base.import_output import importing
-from dengine_sm._base.log_once import warn_once
 
 _BOM = "\ufeff"
 _NUMBER = r"(?:[0-9][0-9_]*\.?[0-9]*|\.[0-9]+)"
@@ -60,13 +59,11 @@ _AMBIGUOUS = {
     r"([0-9]+),([0-9]{3}) *(\w*)": "{0}{1}{2} or {0}.{1}{2}; write one of these",
     r"(?i).*[0-9 ](?:mo|mos|mons?|months?)\b.*|P[0-9]+M": "months of 28 or 31 days; write days",
     r"(?i).*[0-9 ](?:y|yrs?|years?)\b.*": "years of 365 or 366 days; write days",
+    # A capital M is clear only in ISO 8601, and beside other units in their order, as in `1H30M`.
+    r"[0-9.,_]+ *M|(?![Pp]).*[0-9.] *M(?i:(?![a-z]).*[0-9.] *[hdw].*)": (
+        "minutes or months; write m for minutes, or days such as 180d"
+    ),
 }
-_MINUTES_OR_MONTHS = re.compile(
-    rf"^({_NUMBER}) *M$|({_NUMBER}) *M(?=(?i:(?![a-z]).*[0-9.] *[hdw]))"
-)
-"""Matches a duration in which a capital M may mean minutes or months. That is so if it is the only
-unit, as in `30M`, or comes before hours, days or weeks, as in `1M2d`.
-"""
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True}
 _BOOLEANS |= {"false": False, "no": False, "off": False, "0": False}
 _URL = re.compile(r"(?:(?:https?|grpc|tcp)://|dns:///)?([^\s/@,]*):([0-9]{1,5})/?", re.IGNORECASE)
@@ -139,34 +136,20 @@ def size_bytes(text: str) -> int:
     return int(Decimal(match[1]) * (1024 if match[3] else 1000) ** power)
 
 
-def duration(
-    text: str, unit: str | None = "s", *, is_wait: bool = False, is_retention: bool = False
-) -> Decimal:
+def duration(text: str, unit: str | None = "s") -> Decimal:
     """Read a duration such as `1h30m` or `2 weeks`, as a number of `unit`.
 
     Args:
         text: what was typed.
         unit: `s` or `ms`, the unit of the result and of a number that has no unit. With None, a
             number without a unit is refused, and the result is in seconds.
-        is_wait: the duration is a timeout or the like. Nobody waits for months, so `5M` is five
-            minutes.
-        is_retention: the duration says how long data is kept. `5M` is then five months, because the
-            longer reading deletes nothing too early. With neither flag, `5M` is five minutes.
-            Unless `is_wait` is set, such an `M` is also logged as a warning.
     """
     clean = " ".join(unquote(text).split()) if len(text) < 200 else ""
     sign = -1 if clean.startswith("-") else 1
     clean = re.sub("^[-+]", "", clean)
     for pattern, readings in _AMBIGUOUS.items():
-        if match := re.fullmatch(pattern, clean.lower() if is_wait else clean):
+        if match := re.fullmatch(pattern, clean):
             raise AmbiguousError(f"{text!r:.80} may mean {readings.format(*match.groups())}")
-
-    if not is_wait and (match := _MINUTES_OR_MONTHS.search(clean)) and clean[0] not in "Pp":
-        number = Decimal(match[1] or match[2])
-        reading = f"{number * 31}d" if is_retention else f"{number}m"
-        clean = clean[: match.start()] + reading + clean[match.end() :]
-        warning = "the M in %s may mean minutes or months, and is read as %s; write m, or days"
-        warn_once(logger.name, warning, repr(text), reading)
 
     clean = clean.lower()
     for pattern, replacement in _SPELLINGS.items():

@@ -222,9 +222,7 @@ class Seconds(click.FloatRange):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Return the seconds."""
         try:
-            # In an option, `is_wait` reads `5M` as five minutes, without a warning. The TTL of
-            # `lease grant`, an argument, gets the warning, because a lease may last for months.
-            seconds = float(inputs.duration(str(value), is_wait=isinstance(param, click.Option)))
+            seconds = float(inputs.duration(str(value)))
         except ValueError as exc:
             self.fail(str(exc), param, ctx)
         return super().convert(seconds, param, ctx)

@@ -8,7 +8,6 @@ import click
 import pytest
 
 from dengine_sm import ConfigError, load_config
-from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.points_in_time import moment
 from dengine_sm._base.structuring import number_of
 from dengine_sm.application._json.reading import from_text
@@ -70,6 +69,7 @@ def test_a_duration_is_never_guessed_or_partly_read(seconds):
     causes = {
         "28 or 31 days": ["6 months", "6mo", "P6M", "a month"],
         "365 or 366 days": ["1y", "2 years"],
+        "minutes or months": ["30M", "6 M", "1.5M", "1,5M", "1M2d", "1M 2 Hours"],
         "1h30m or 1m30s": ["1:30"],
         "1500s or 1.500s": ["1,500s"],
         "expected a duration": [
@@ -90,24 +90,13 @@ def test_a_duration_is_never_guessed_or_partly_read(seconds):
                 seconds(text)
 
 
-@pytest.mark.parametrize(
-    ("text", "count", "rest_s"),
-    [("30M", 30, 0), ("6 M", 6, 0), ("1.5M", 1.5, 0), ("1M2d", 1, 2 * DAY_S)],
-)
-def test_a_capital_m_is_months_in_a_retention_and_minutes_elsewhere(
-    text, count, rest_s, tmp_path, caplog
-):
-    warn_once.cache_clear()
+def test_a_capital_m_is_refused_in_a_timeout_too():
+    with pytest.raises(click.UsageError, match="minutes or months"):
+        Seconds().convert("5M", click.Option(["--timeout"]), None)
+    with pytest.raises(ValueError, match="write m for minutes, or days such as 180d"):
+        number_of("timeout_s", "5M")
 
-    assert of_file(text, tmp_path) == of_variable(text, None) == count * 31 * DAY_S + rest_s
-    assert argument(timedelta, text).total_seconds() == count * 60 + rest_s
-    assert Seconds().convert(text, None, None) == count * 60 + rest_s
-    assert caplog.text.count(f"the M in {text!r} may mean minutes or months") == 2
-
-
-def test_a_timeout_cannot_mean_months():
-    assert Seconds().convert("5M", click.Option(["--timeout"]), None) == 300
-    assert number_of("timeout_s", "5M") == 300
+    assert [number_of("timeout_s", text) for text in ("5m", "180d")] == [300, 180 * DAY_S]
 
 
 @pytest.mark.parametrize(("text", "expected"), [("1e3", 1000), ("+5", 5), ("inf", float("inf"))])
