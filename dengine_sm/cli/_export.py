@@ -19,6 +19,20 @@ from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import OutputFile, as_typed, replacing
 from dengine_sm.errors import ConfigError
 
+_WAYS_TO_OTHER_FORMATS = {
+    "csv tsv tab psv txt xls xlsx xlsm xlsb ods numbers": (
+        "write a table as CSV, which spreadsheets open: "
+        "sqlite3 -header -csv FILE.sqlite 'SELECT * FROM TABLE' > TABLE.csv"
+    ),
+    "json jsonl ndjson": "read that, or write JSON lines with 'dengine-sm dump'",
+    "sql ddl dump pgdump": "write it as SQL: sqlite3 FILE.sqlite .dump > FILE.sql",
+    "gz gzip tgz bz2 tbz2 xz txz lz lz4 lzma zst zstd br z zip 7z rar": "compress that file",
+    "tar": "archive that file; for a backup, use 'dengine-sm backup'",
+    "parquet pq arrow feather orc avro duckdb mdb accdb dbf h5 hdf5 pkl pickle cbor msgpack bson "
+    "xml yaml yml toml html htm md pdf doc docx": "convert it with a tool that reads SQLite",
+}
+"""The endings of names that promise another format than SQLite, and the way to such a file."""
+
 
 @command(
     "dengine-sm export shop.sqlite", "dengine-sm export shop.sqlite --target ./data --at '10m ago'"
@@ -44,7 +58,8 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     "Tables in SQL" of the reference describes the other tables. For a live copy, see `mirror`.
 
     Secrets are masked. Only its owner can read the file, and it replaces no file except an earlier
-    export. On a server, it needs the role root.
+    export. A name that promises another format, such as `.csv`, is refused. On a server, it needs
+    the role root.
 
     TMPDIR needs room for three times a backup, and the directory of FILE for the file. Memory
     is bounded, except that a key-value store's log after the snapshot is replayed in memory. It
@@ -53,6 +68,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     """
     from dengine_sm.cli._sql import write_database
 
+    _check_ending(file)
     _remove_side_files(file)
     _check_replaceable(file)
     with replacing(file) as temporary, read_range(ask, None, at) as (log_range, scratch):
@@ -69,6 +85,16 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
         {"file": name, "last_applied": index, "tables": tables},
         f"{name}: position {index}, tables: {len(tables)}, rows: {sum(tables.values())}",
     )
+
+
+def _check_ending(file: Path) -> None:
+    _, dot, ending = file.name.lower().rpartition(".")
+    for endings, way in _WAYS_TO_OTHER_FORMATS.items():
+        if dot and ending in endings.split():
+            raise ConfigError(
+                f"{as_typed(file)}: 'export' writes an SQLite database, and no .{ending} file; "
+                f"export to FILE.sqlite, and then {way}"
+            )
 
 
 def _remove_side_files(file: Path) -> None:
