@@ -48,7 +48,7 @@ class ServerStore(StoredEngine):
 
     def __init__(self, directory: Path, engine: Engine) -> None:
         self._directory = directory
-        self._numbered = NumberedEngine(engine)
+        self._numbered = NumberedEngine(directory, engine)
         self._batch = _Batch()
         super().__init__(self._numbered)
 

@@ -14,9 +14,12 @@ A write leaves the row of its predecessor alone. If that predecessor is lost, th
 therefore not consecutive, and nothing is written after that. Every check comes after the calls that
 it covers, because the server may restart within a call, which its client library then repeats.
 
-Each `open` makes the numbers skip forward, usually to the system clock's microseconds. So a copy of
+Each `open` begins a *run*, whose numbers skip far beyond those of all earlier runs. So a copy of
 the data that an earlier run has left has lower numbers, even if that copy has had more writes. A
-former primary server that returns may have such a copy.
+former primary server that returns may have such a copy. The server may also have lost a whole run,
+so the state's directory records the latest one, as CBOR with a CRC-32:
+
+    FIRST_WRITE         [1, the first number of the latest run]
 """
 
 from __future__ import annotations
@@ -24,16 +27,21 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import TypeAlias
 
+from dengine_sm._base.codec import decode, encode
 from dengine_sm.errors import CorruptionError
+from dengine_sm.files import make_directory, read_file, storage_errors, write_file
 from dengine_sm.storage.engine import Engine, View
 
 Get: TypeAlias = Callable[[bytes], bytes | None]
 
 _ROWS = b"\0\0\4\0", b"\0\0\4\1"
 _SKIPPED_WRITES = 1 << 32
-"""How far `open` skips if the clock is of no use. Eight bytes have room for 2**32 such skips."""
+"""How far `open` skips. Eight bytes have room for 2**32 such skips."""
+_RECORD = "FIRST_WRITE"
 
 
 def gone_back(evidence: str) -> CorruptionError:
@@ -52,20 +60,30 @@ def _row_of(number: int) -> dict[bytes, bytes]:
     return {_ROWS[number % 2]: number.to_bytes(8, "big")}
 
 
-def _number_of_new_run(stored: int) -> int:
-    """Return the write number with which a newly opened engine goes on; `stored` is its latest.
+def _begin_run(directory: Path, stored: int) -> int:
+    """Record and return the first write number of a new run; `stored` is the server's latest."""
+    recorded = _recorded_number(directory / _RECORD)
+    if recorded is None:
+        # The runs of 0.14.0 have left no record, and have begun at the clock's microseconds.
+        recorded = time.time_ns() // 1000
+    number = max(recorded, stored) + _SKIPPED_WRITES
 
-    The number is meant to exceed those in all copies of the data from before this opening.
-    """
-    # The clock is used as it is, without a further skip. With a skip, quick restarts would push the
-    # numbers ahead of the clock. A later start on an older copy would then get lower numbers than
-    # those restarts had.
-    clock_us = time.time_ns() // 1000
-    if clock_us > stored:
-        return clock_us
+    with storage_errors(directory, "create"):
+        make_directory(directory)
+    write_file(directory / _RECORD, encode([1, number]))
+    return number
 
-    # The clock has gone back, or was ahead at an earlier start.
-    return stored + _SKIPPED_WRITES
+
+def _recorded_number(path: Path) -> int | None:
+    """Return the first write number of the latest run; None if its record is missing or damaged."""
+    if not path.exists():
+        return None
+
+    with suppress(CorruptionError, ValueError):
+        match decode(read_file(path)):
+            case [1, int(number)]:
+                return number
+    return None
 
 
 def latest_write(get: Get, at_least: int = 0) -> int:
@@ -88,7 +106,8 @@ class NumberedEngine(Engine):
     Reads confirm nothing by themselves; their caller uses one of the `confirm` methods afterwards.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, directory: Path, engine: Engine) -> None:
+        self._directory = directory
         self._engine = engine
         self.max_key_bytes = engine.max_key_bytes
         self.has_checksums = engine.has_checksums
@@ -139,7 +158,7 @@ class NumberedEngine(Engine):
         needs no confirmation itself: no caller has read a row yet, and the next confirmation
         notices its loss.
         """
-        number = _number_of_new_run(self.written)
+        number = _begin_run(self._directory, self.written)
         self._engine.write(_row_of(number - 1) | _row_of(number))
         self.written = number
 
