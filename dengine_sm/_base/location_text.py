@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path
+from pathlib import Path, PosixPath
 from unicodedata import normalize
 from urllib.parse import quote
 
@@ -50,11 +50,21 @@ that contains one of them may hold a node's data.
 """
 
 
+class UnanchoredPath(PosixPath):
+    """A relative `data_dir` without data, from a file that is not in the working directory.
+
+    The service may have its data under another working directory, so none is created at this path.
+    Loading the file does not fail yet, because a test or a client creates no data there.
+    """
+
+    __slots__ = ()
+
+
 def expanded(text: str) -> str:
     """Expand the variables of a path or a URL, and `~`; a variable may hold a whole URL.
 
     Raises:
-        ConfigError: a variable is not set, or a user has no home directory.
+        ConfigError: a variable is not set, or stays in a URL; or a user has no home directory.
     """
     if inputs.scheme(text):
         return _expanded_url(inputs.unquote(text))
@@ -62,11 +72,11 @@ def expanded(text: str) -> str:
         path = inputs.path(text)
     except ValueError as exc:
         raise ConfigError(_refusal(text) if may_hold_password(text) else str(exc)) from None
-    return inputs.unquote(path) if inputs.scheme(path) else path
+    return _expanded_url(inputs.unquote(path)) if inputs.scheme(path) else path
 
 
 def _expanded_url(url: str) -> str:
-    """Expand `${NAME}` in the login and the host of a URL.
+    """Expand `${NAME}` in the login and the host of a URL, and refuse any other `${`.
 
     The URL's path is not expanded, because there may already be data under its literal name.
     """
@@ -87,14 +97,22 @@ def _expanded_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     authority, slash, path = rest.partition("/")
     authority = re.sub(r"\$\{(\w+)\}", value, authority)
+    url = f"{scheme}://{authority}{slash}{path}"
     if "${" in authority + path:
-        text = (
-            "the %s:// URL has a ${...} that stays as it is written: only a variable that is set "
-            "is expanded, and only in the login and the host"
-        )
-        warn_once(inputs.logger.name, text, scheme)
+        cause = "a variable has to be set, and to stand in the login or the host"
+        raise ConfigError(unexpanded(url, cause))
+    return url
 
-    return f"{scheme}://{authority}{slash}{path}"
+
+def unexpanded(url: str, cause: str) -> str:
+    """Return the error message for a URL that still has a `${`."""
+    # Other text in braces may be a part of a password.
+    variable = re.search(r"\$\{[A-Z][A-Z0-9_]*\}", url)
+    return (
+        f"the URL has a {variable[0] if variable else '${...}'} that is not expanded: {cause}. "
+        "Build the whole URL in one variable, and give that, as in '$DATABASE_URL'. If the name of "
+        "your data or the password really has these characters, write %24%7B for ${"
+    )
 
 
 def _needs_encoding(login: str) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import attrs
 
 from dengine_sm._base import inputs, option_types
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.location_text import unexpanded
 from dengine_sm._base.option_types import fields_of, has_fields
 from dengine_sm._base.signatures import signature_of
 from dengine_sm._base.structuring import field_names, structure, unreadable_fields
@@ -93,7 +93,7 @@ def structure_options(
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
 
     try:
-        written = _with_variables(table or {})
+        written = _with_variables(table or {}, where)
         return structure(cls, written, where=where, preset=preset, hides_values=is_backend)
     except DEngineError:
         raise
@@ -130,8 +130,8 @@ def _refuse(plug: Backend | LogBackend, finding: str) -> NoReturn:
     raise ContractViolationError(text, name=plug.name, findings=[finding])
 
 
-def _with_variables(table: Any) -> Any:
-    """Expand each URL or DSN that is only `$NAME` or `${NAME}`, if that variable is set.
+def _with_variables(table: Any, where: str) -> Any:
+    """Expand the options that are a URL or a DSN.
 
     Any other text stays as it is, because a password may have a dollar sign.
     """
@@ -140,18 +140,31 @@ def _with_variables(table: Any) -> Any:
 
     expanded = dict(table)
     for name, value in table.items():
-        if not (isinstance(value, str) and _LOCATION_NAME.fullmatch(str(name))):
-            continue
-        match = _VARIABLE.fullmatch(value)
-        if match is None:
-            continue
-
-        if text := os.environ.get(match[1] or match[2]):
-            expanded[name] = inputs.one_line(text)
-        else:
-            warning = "the option %s stays %s, because that variable is empty or not set"
-            warn_once(inputs.logger.name, warning, name, value)
+        if isinstance(value, str) and _LOCATION_NAME.fullmatch(str(name)):
+            expanded[name] = _expanded_location(value, f"{where}.{name}")
     return expanded
+
+
+def _expanded_location(text: str, setting: str) -> str:
+    """Expand a URL or a DSN that is only `$NAME` or `${NAME}`; refuse a variable that stays."""
+    if match := _VARIABLE.fullmatch(text):
+        variable = match[1] or match[2]
+        text = inputs.one_line(os.environ.get(variable, ""))
+        if not text:
+            raise ConfigError(f"{setting}: the variable {variable} is not set, or is empty")
+
+    if "${" not in text:
+        return text
+
+    cause = "only a variable that is the whole value is expanded"
+    if inputs.scheme(text):
+        raise ConfigError(f"{setting}: {unexpanded(text, cause)}")
+    if match is None:
+        raise ConfigError(
+            f"{setting}: has a ${{...}}, but {cause}; build the value in one variable, and give "
+            "that, as in '$DATABASE_URL'"
+        )
+    return text  # a DSN that is no URL has no other way to hold these characters
 
 
 def warn_of_unreadable(owner: str, options: type) -> None:

@@ -225,7 +225,6 @@ async def test_an_engines_options_need_not_derive_from_the_limits(tmp_path):
         ("replica_dsn", "$STATE_URL", "mine://u:p$w@db"),
         ("cache_url", "$STATE_URL", "mine://u:p$w@db"),
         ("url", "$STATE_URL/shop", "$STATE_URL/shop"),
-        ("url", "$NO_STATE_URL", "$NO_STATE_URL"),
         ("curl", "$STATE_URL", "$STATE_URL"),
         ("password", "$STATE_URL", "$STATE_URL"),
     ],
@@ -236,6 +235,33 @@ def test_only_a_url_that_is_one_variable_is_expanded(name, written, expected, mo
     options = structure_options(backend_with(str, name), {name: written})
 
     assert getattr(options, name) == expected
+
+
+@pytest.mark.parametrize(
+    ("written", "cause"),
+    [
+        ("$NO_STATE_URL", "the variable NO_STATE_URL is not set"),
+        ("${EMPTY}", "the variable EMPTY is not set, or is empty"),
+        ("mine://u:hunter2@db/${STAGE}", "the URL has a .{STAGE} that is not expanded"),
+        ("$TEMPLATE", "the URL has a .{STAGE} that is not expanded"),
+        ("password=hunter2 dbname=${STAGE}", "has a .*build the value in one variable"),
+    ],
+)
+def test_a_variable_that_stays_in_a_url_is_refused(written, cause, monkeypatch):
+    monkeypatch.setenv("EMPTY", "")
+    monkeypatch.setenv("STAGE", "test")
+    monkeypatch.setenv("TEMPLATE", "mine://db/${STAGE}")
+
+    with pytest.raises(ConfigError, match=f"state_machine.options.dsn: {cause}") as raised:
+        structure_options(backend_with(str, "dsn"), {"dsn": written})
+
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_dsn_in_a_variable_may_have_any_password(monkeypatch):
+    monkeypatch.setenv("DSN", "password=a${b}")
+
+    assert structure_options(backend_with(str, "dsn"), {"dsn": "$DSN"}).dsn == "password=a${b}"
 
 
 @attrs.frozen
