@@ -102,7 +102,7 @@ def written(text):
         (f' "{URL}"\n', Kind.LOG, URL),
         ("$DATABASE_URL", Kind.LOG, URL),
         ("postgresql://app:${SECRET}@127.0.0.1:1/shop", Kind.LOG, URL),
-        ("etcd://db/${SECRET}", Kind.LOG, "etcd://db/${SECRET}"),
+        ("etcd://db/%24%7BSECRET}", Kind.LOG, "etcd://db/%24%7BSECRET}"),
         ("a:1,https://b:2", Kind.SERVERS, "a:1,https://b:2"),
         ("unix:/run/node", Kind.SERVERS, "unix:/run/node"),
         ("$SERVER", Kind.SERVERS, "a:1"),
@@ -353,19 +353,5 @@ def test_the_variable_for_tasks_holds_for_any_configuration(monkeypatch):
     assert not resolve(NodeConfig()).config.node.run_tasks
     assert not NodeBuilder().build().config.node.run_tasks
     monkeypatch.setenv("DENGINE_SM__NODE__RUN_TASKS", "flase")
-    with pytest.raises(ConfigError, match="RUN_TASKS: expected true or false"):
+    with pytest.raises(ConfigError, match=r"(?s)RUN_TASKS.*expected true or false"):
         resolve("data/")
-
-
-def test_connect_names_the_variables_that_it_ignores(monkeypatch, caplog):
-    monkeypatch.setenv("DENGINE_SM__NODE__RUN_TASKS", "false")
-    monkeypatch.setenv("DENGINE_SM__HISTORY__MAX_AGE_S", "30d")
-    monkeypatch.setenv("DENGINE_SM__LOG__OPTIONS__SEGMENT_BYTES", "1000000")
-
-    connect(Counter, written(""))
-    connect(Counter, load_config())
-    assert caplog.text == ""
-
-    connect(Counter, "data/")
-    names = "DENGINE_SM__HISTORY__MAX_AGE_S, DENGINE_SM__LOG__OPTIONS__SEGMENT_BYTES"
-    assert f"connect ignores {names}:" in caplog.text

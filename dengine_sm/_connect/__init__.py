@@ -3,6 +3,7 @@
 One process, the primary worker, runs the node of a directory, and the other processes call it.
 
     connection.py, target.py   `connect` checks its arguments, and finds the directory or servers
+    variables.py               decides which `DENGINE_SM__` variables a connection follows
     opener.py                  opens a connection at its first call, and again after a fork
     shared_log_opener.py       takes the calls of a task to the service in its own process
     exit_hook.py               closes an open connection when its process exits

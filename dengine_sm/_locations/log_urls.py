@@ -56,6 +56,23 @@ def _of_setting(name: str) -> Iterator[None]:
         raise ConfigError(f"{name}: {exc}") from None
 
 
+def require_anchored(config: NodeConfig) -> None:
+    """Raise `ConfigError` if a node would create data at an `UnanchoredPath`.
+
+    Beside the URL of a shared log, the directory has only a copy of the data, and may be anywhere.
+    """
+    data_dir = config.node.data_dir
+    if not isinstance(data_dir, location_text.UnanchoredPath) or config.log.url:
+        return
+
+    if not location_text.is_of_a_node(data_dir):
+        raise ConfigError(
+            f"node.data_dir: {os.path.abspath(data_dir)} has no data, and none is created there, "
+            "because the path is relative, and its configuration file is not in the working "
+            "directory; write an absolute path into that file"
+        )
+
+
 def is_cache(config: NodeConfig) -> bool:
     """Tell whether the data directory is a cache, which may vanish at any time."""
     return bool(config.log.url and CACHE_NAME.fullmatch(Path(config.node.data_dir).name))

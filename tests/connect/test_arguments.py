@@ -290,12 +290,9 @@ def test_temporary_nodes_with_other_code_have_other_caches(url):
     assert first.path == same.path != other.path
 
 
-@pytest.mark.parametrize(
-    ("where", "remedy"), [("./data", "apply to a .toml file"), (ADDRESS, "configure a node")]
-)
-def test_an_ignored_variable_is_named(monkeypatch, caplog, where, remedy):
+def test_an_ignored_variable_is_named(monkeypatch, caplog):
     monkeypatch.setenv("DENGINE_SM__NODE__NAME", "other")
 
-    connect(Counter, where)
+    connect(Counter, ADDRESS)
 
-    assert f"connect ignores DENGINE_SM__NODE__NAME: they {remedy}" in caplog.text
+    assert "connect ignores DENGINE_SM__NODE__NAME: they configure a node" in caplog.text

@@ -1,0 +1,106 @@
+"""A `${NAME}` that stays in a URL is refused, so that no two stages share their data."""
+
+from pathlib import Path
+
+import pytest
+from support.cli import cli
+
+from dengine_sm import ConfigError, Machine, NodeBuilder, command, connect, load_config, query
+from dengine_sm._locations.log_urls import located
+from dengine_sm.config import BackupSection, LogSection, NodeConfig
+
+LOG = "etcd://127.0.0.1:1/shop-${STAGE}"
+REFUSAL = "that is not expanded"
+
+
+class Shop(Machine):
+    sold: int = 0
+
+    @command
+    def sell(self) -> None:
+        self.sold += 1
+
+    @query
+    def total(self) -> int:
+        return self.sold
+
+
+@pytest.fixture(autouse=True)
+def _on_a_stage(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
+    monkeypatch.setenv("STAGE", "test")
+    monkeypatch.setenv("TEMPLATE", LOG)
+
+
+@pytest.mark.parametrize(
+    "where",
+    [
+        LOG,
+        "$TEMPLATE",
+        "etcd://127.0.0.1:1/shop?prefix=${STAGE}",
+        "etcd://${STAGE:-localhost}:1/shop",
+        "postgresql://app:${NO_SUCH_VARIABLE}@127.0.0.1:1/shop",
+        "postgresql://app:a${hunter2}@127.0.0.1:1/shop",
+        "http://${NO_SUCH_VARIABLE}:1",
+    ],
+)
+def test_connect_refuses_the_url(where):
+    with pytest.raises(ConfigError, match=REFUSAL) as raised:
+        connect(Shop, where)
+
+    assert "hunter2" not in str(raised.value)
+
+
+def test_a_configuration_and_a_backup_refuse_the_url():
+    target = f"file://{Path.cwd()}/${{STAGE}}"
+
+    for config in (NodeConfig(log=LogSection(url=LOG)), NodeConfig(backup=BackupSection(target))):
+        with pytest.raises(ConfigError, match=REFUSAL):
+            NodeBuilder(config)
+    with pytest.raises(ConfigError, match=REFUSAL):
+        connect(Shop, "data/", backup=target)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"status --target {LOG}",
+        "restore s3://bucket/${STAGE}?endpoint=http://127.0.0.1:1 --target new/",
+        "mirror postgresql://127.0.0.1:1/${STAGE} --target data/",
+        "mirror $TEMPLATE --target data/",
+    ],
+)
+def test_a_command_refuses_the_url(line):
+    result = cli(*line.split(), code=None)
+
+    assert result.exit_code and REFUSAL in result.output
+
+
+def test_an_option_of_the_log_takes_such_a_text_only_from_its_variable():
+    Path("node.toml").write_text("log.options = {prefix = '/${STAGE}/', password = 'a${b}'}")
+
+    with pytest.raises(ConfigError, match="in the variable DENGINE_SM__LOG__OPTIONS__PREFIX"):
+        load_config("node.toml")
+
+    config = load_config("node.toml", environ={"DENGINE_SM__LOG__OPTIONS__PREFIX": "/${STAGE}/"})
+    assert config.log.options == {"prefix": "/${STAGE}/", "password": "a${b}"}
+
+
+def test_the_encoded_characters_name_the_earlier_log():
+    config = located(NodeConfig(log=LogSection(url=LOG.replace("${", "%24%7B"))))
+
+    assert config.log.options["prefix"] == "/shop-${STAGE}/"
+
+
+@pytest.mark.slow
+def test_the_encoded_characters_name_the_earlier_backup():
+    Path("${STAGE}").mkdir()
+    target = f"file://{Path.cwd()}/%24%7BSTAGE}}"
+
+    with connect(Shop, "data/", backup=target).serve() as shop:
+        shop.execute(Shop.sell)
+
+    with connect(Shop, target, readonly=True) as report:
+        assert report.query(Shop.total) == 1
+    assert any(Path("${STAGE}").iterdir())
