@@ -87,6 +87,26 @@ def test_an_option_of_the_log_takes_such_a_text_only_from_its_variable():
     assert config.log.options == {"prefix": "/${STAGE}/", "password": "a${b}"}
 
 
+@pytest.mark.parametrize(
+    ("setting", "written", "meant"),
+    [
+        ("node.name", "shop-${STAGE}", "shop-test"),
+        ("server.advertise", "${HOSTNAME}:9081", "db1:9081"),
+        ("server.root_token", "${ROOT_TOKEN_OF_THE_SHOP:-}", "k" * 20),
+    ],
+)
+def test_a_setting_that_is_not_expanded_refuses_a_variable(setting, written, meant):
+    Path("node.toml").write_text(f"{setting} = '{written}'")
+    variable = "DENGINE_SM__" + setting.replace(".", "__").upper()
+
+    with pytest.raises(ConfigError, match=f"in the variable {variable}"):
+        load_config("node.toml")
+
+    section, name = setting.split(".")
+    config = load_config("node.toml", environ={variable: meant})
+    assert getattr(getattr(config, section), name) == meant
+
+
 def test_the_encoded_characters_name_the_earlier_log():
     config = located(NodeConfig(log=LogSection(url=LOG.replace("${", "%24%7B"))))
 
