@@ -322,6 +322,7 @@ def remove(options: PeersLogOptions, host: str, as_json: bool) -> None:
 @click.argument("location", metavar="URL")
 @click.argument("file", type=click.Path(dir_okay=False))
 @plugin_options("The class or backend of a custom state machine, unless a .toml file names it.")
+@click.option("--overwrite", is_flag=True, help="Replace FILE, as `dengine-sm backup` does.")
 @_json_option
 def salvage(
     location: str,
@@ -329,6 +330,7 @@ def salvage(
     machine: str | None,
     backend: str | None,
     options: tuple[str, ...],
+    overwrite: bool,
     as_json: bool,
 ) -> None:
     """Write a backup FILE from this host alone, if the majority is lost.
@@ -347,7 +349,9 @@ def salvage(
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
     try:
-        position = work.salvage(peers_options, file, work.Code(machine, section), _tell)
+        position = work.salvage(
+            peers_options, file, work.Code(machine, section), _tell, overwrite=overwrite
+        )
     except CalledProcessError as exc:
         advice = (
             "check that FILE can be written and that the URL has the log's name, and add --machine "

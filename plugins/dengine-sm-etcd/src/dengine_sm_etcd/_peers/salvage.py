@@ -48,7 +48,14 @@ class Code(NamedTuple):
     section: StateMachineSection
 
 
-def salvage(options: PeersLogOptions, file: str, code: Code, tell: Callable[[str], None]) -> int:
+def salvage(
+    options: PeersLogOptions,
+    file: str,
+    code: Code,
+    tell: Callable[[str], None],
+    *,
+    overwrite: bool = False,
+) -> int:
     """Run `dengine-sm backup` on a copy of this host's member, and return the backup's log index.
 
     Args:
@@ -56,6 +63,7 @@ def salvage(options: PeersLogOptions, file: str, code: Code, tell: Callable[[str
         file: the path of the backup.
         code: needed only for a custom state machine.
         tell: shows the progress.
+        overwrite: whether to replace the file, whatever it holds.
 
     Raises:
         CalledProcessError: `dengine-sm backup` has failed, and has printed why.
@@ -70,6 +78,9 @@ def salvage(options: PeersLogOptions, file: str, code: Code, tell: Callable[[str
             installed.require_for(directory.path, record.etcd_minor)
 
     arguments = ["--machine", code.machine, "--", file] if code.machine else ["--", file]
+    if overwrite:
+        arguments.insert(0, "--overwrite")
+
     with _scratch_directory(Path(file)) as scratch:
         copy = Path(scratch, "etcd")
         _copy(directory, copy, tell)
