@@ -36,6 +36,9 @@ A range of a custom machine also has the checksums of its answers, as one more r
 and a merge keeps it. Each note has 16 bytes, as in the file `.answer-checksums`, and begins with
 its log index. A range has only notes of its own entries, so they expire and are purged together.
 
+A range that holds the entry of `log/_revision_entry.py` has the line `backup/3`, and is otherwise
+the same.
+
 A merged range has up to 4 MiB. Its sources are deleted after it was read back, so ranges may
 overlap. COPY counts the earlier uploads of the same snapshot, and the highest copy is read. The
 `settings` of a backup mark are the writer's retention and a digest of its schema, for
@@ -73,6 +76,7 @@ from dengine_sm.backup import BackupTarget, ObjectExistsError, ObjectMissingErro
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, StorageFormatError
+from dengine_sm.log import _revision_entry
 from dengine_sm.log._envelopes import envelopes_in, with_envelopes
 
 FORMAT = "backup/2"
@@ -85,7 +89,8 @@ _BLOCK_ENTRIES = 1000
 _CHECKSUMS = "checksums/1"
 _NOTE = Struct("<Q8s")
 _HEAD = f"{FORMAT}\n".encode()
-_READABLE = (_HEAD, b"backup/1\n")
+_REVISION_HEAD = b"backup/3\n"
+_READABLE = (_HEAD, _REVISION_HEAD, b"backup/1\n")
 _NAME = re.compile(r"([a-z]+)/([0-9]{8})(?:/([0-9]{20})(?:-([0-9a-f]+)(/[0-9]{8})?)?)?")
 
 
@@ -324,9 +329,14 @@ def by_branch(names: Iterable[str]) -> dict[int, Listing]:
     return dict(sorted(listings.items()))
 
 
-def seal(name: str, content: bytes) -> bytes:
+def head_of_range(content: bytes) -> bytes:
+    """Return the format line for the object of a range with the given encoded entries."""
+    return _REVISION_HEAD if _revision_entry.PREFIX in content else _HEAD
+
+
+def seal(name: str, content: bytes, head: bytes = _HEAD) -> bytes:
     """Return the stored bytes of an object: the format line, the checksum, and the content."""
-    return b"".join((_HEAD, _checksum(name, content), content))
+    return b"".join((head, _checksum(name, content), content))
 
 
 def _checksum(name: str, content: bytes) -> bytes:
@@ -335,7 +345,7 @@ def _checksum(name: str, content: bytes) -> bytes:
     return digest.digest()
 
 
-def write_object(target: BackupTarget, name: str, content: bytes) -> None:
+def write_object(target: BackupTarget, name: str, content: bytes, head: bytes = _HEAD) -> None:
     """Create an object with a checksum, unless it already exists with the same content.
 
     The object may exist because an earlier request has succeeded, but its answer was lost.
@@ -343,7 +353,7 @@ def write_object(target: BackupTarget, name: str, content: bytes) -> None:
     Raises:
         ObjectExistsError: the object exists with other content, so another writer has created it.
     """
-    data = seal(name, content)
+    data = seal(name, content, head)
     try:
         target.create(name, data)
     except ObjectExistsError:
@@ -493,7 +503,7 @@ def write_range(
             write_object(target, name, content[offset : offset + PART_BYTES])
         stored = encode(attrs.asdict(parts))
 
-    write_object(target, range_name(branch, first_index), stored)
+    write_object(target, range_name(branch, first_index), stored, head_of_range(content))
     return content, names
 
 

@@ -117,21 +117,23 @@ def write_note(directory: Path, note: Note) -> None:
     write_file(directory / NOTE_FILE, encode([1, attrs.asdict(note)]))
 
 
-def takeover_note(source: Branch | None, index: int, *, goes_back: bool, is_bumped: bool) -> Note:
+def takeover_note(
+    source: Branch | None, index: int, *, goes_back: bool, is_restorable: bool = True
+) -> Note:
     """Return the note with which a restored directory may replace the writer of a backup.
 
     Args:
         source: the branch that the directory was restored from; None for any other source.
         index: the log index that the directory was restored to.
         goes_back: whether the operator has chosen to abandon the commits after `index`.
-        is_bumped: whether the restored state differs from the state in the source, as after
-            `--bump-revision`. The directory's new branch then has no parent branch.
+        is_restorable: whether `source` leads to the state at `index`. If not, the directory's new
+            branch has no parent branch.
     """
     if source is None:
         return Note(may_take_over=True)
     end = () if goes_back else (source.number, index)
     note = Note(may_take_over=True, backup_id=source.backup_id, end=end)
-    return note if is_bumped else attrs.evolve(note, parent=source.number, fork=index)
+    return attrs.evolve(note, parent=source.number, fork=index) if is_restorable else note
 
 
 @attrs.frozen

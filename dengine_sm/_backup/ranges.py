@@ -101,7 +101,7 @@ class KnownRanges:
             # If an object of this name exists, it has the same entries, unless it is damaged. The
             # read below detects damage.
             with suppress(ObjectExistsError):
-                layout.write_object(target, name, content)
+                layout.write_object(target, name, content, layout.head_of_range(content))
             layout.read_object(target, name)
         except LOST:
             self.forget(name)

@@ -20,8 +20,9 @@ from dengine_sm._base.codec import encode
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT
 from dengine_sm._history.bolt import Database, Message
 from dengine_sm.contract import SnapshotMetadata
-from dengine_sm.errors import ConfigError, SnapshotError
+from dengine_sm.errors import SnapshotError
 from dengine_sm.kv._history import HistoryRow, Record
+from dengine_sm.kv._revision_rise import NO_KEY, raise_revision
 from dengine_sm.kv._state import (
     ATTACHED,
     DEADLINES,
@@ -33,17 +34,10 @@ from dengine_sm.kv._state import (
     lease_bytes,
     stored_key,
 )
+from dengine_sm.log._revision_entry import Rise
 from dengine_sm.storage._rows import STATE
 from dengine_sm.storage._snapshot_file import read_rows, write_rows
 from dengine_sm.users import UNUSABLE_PASSWORD, Permission, User, Users
-
-_NO_KEY = b"\0"
-"""A placeholder key for the history, which lies outside every range of users' keys.
-
-Each retained revision needs a record in the history. A revision that has changed no key gets a
-record with this key.
-"""
-_MAX_REVISION = 1 << 62
 
 
 def _write(directory: Path, state: State, rows: Iterable[tuple[bytes, bytes]]) -> SnapshotMetadata:
@@ -66,39 +60,30 @@ def _history(records: Iterable[Record]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _empty_history(revision: int) -> list[Record]:
-    return [(revision, _NO_KEY, None)] if revision > 1 else []
+    return [(revision, NO_KEY, None)] if revision > 1 else []
 
 
-def bump(
-    source: Path, format: str, amount: int, target: Path, *, is_entry: bool = False
-) -> SnapshotMetadata:
-    """Copy a key-value snapshot into `target`, and raise the store's revision by `amount`.
+def _rows_in(snapshot_dir: Path) -> Iterator[tuple[bytes, bytes]]:
+    for keys, values in read_rows(snapshot_dir):
+        yield from zip(keys, values, strict=True)
 
-    The copy has no history of earlier revisions. With `is_entry`, its log index is one higher too,
-    so that no node mistakes the original for the copy.
 
-    Raises:
-        ConfigError: the snapshot has no revisions, or the new revision is too high.
+def state_in(snapshot_dir: Path) -> State:
+    """Return the bookkeeping of a key-value snapshot."""
+    return State.unpack(next((row for key, row in _rows_in(snapshot_dir) if key == STATE), None))
+
+
+def copy_with_rise(source: Path, rise: Rise, target: Path) -> SnapshotMetadata:
+    """Write the state that a key-value snapshot has after one more entry, which is `rise`.
+
+    The rows are copied as a stream, so that the state need not fit in memory.
     """
-    if format != KEY_VALUE_FORMAT:
-        text = f"cannot bump the revision of {format!r}: only {KEY_VALUE_FORMAT!r} has revisions"
-        raise ConfigError(text)
+    state = state_in(source)
+    state.index += 1
+    raise_revision(state, rise)
 
-    def rows() -> Iterator[tuple[bytes, bytes]]:
-        for keys, values in read_rows(source):
-            yield from zip(keys, values, strict=True)
-
-    state = State.unpack(next((row for key, row in rows() if key == STATE), None))
-    state.revision += amount
-    if not 0 < amount < state.revision <= _MAX_REVISION:
-        raise ConfigError(f"cannot bump the revision by {amount}: expected 1 to about 2**62")
-
-    state.compacted = state.middle = state.revision
-    state.recent_bytes = 0
-    if is_entry:
-        state.index += 1
-
-    kept_rows = (row for row in rows() if row[0] != STATE and not row[0].startswith(HISTORY))
+    rows = _rows_in(source)
+    kept_rows = (row for row in rows if row[0] != STATE and not row[0].startswith(HISTORY))
     return _write(target, state, heapq.merge(_history(_empty_history(state.revision)), kept_rows))
 
 
@@ -164,7 +149,7 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
         entry = Message(value)
         key = entry.data(1)
         # `etcdutl snapshot restore --bump-revision` writes a row that has only a revision.
-        row_key = stored_key(key) if key else _NO_KEY
+        row_key = stored_key(key) if key else NO_KEY
 
         if revision > state.revision + 1:  # a history with a gap cannot be replayed
             state.compacted = revision
@@ -173,7 +158,7 @@ def _read_keys(database: Database, state: State) -> tuple[dict[bytes, bytes], li
             records.append((revision, row_key, rows.get(row_key)))
 
         state.revision = max(state.revision, revision)
-        if row_key == _NO_KEY or revision_key[17:] == b"t":  # 't' marks a tombstone
+        if row_key == NO_KEY or revision_key[17:] == b"t":  # 't' marks a tombstone
             rows.pop(row_key, None)
         else:
             header = revision, revision - entry.number(2), entry.number(4), entry.number(6)

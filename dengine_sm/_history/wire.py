@@ -6,7 +6,9 @@ Item                                      Meaning
 [format, first, last, oldest]             fields of `LogRange`; each position is [index, time]
 bytes                                     a piece of the snapshot's tar archive; any number of them
 [first index, term, times, commands]      a block of entries; any number of them. If some commands
-                                          are envelopes, a fifth element lists their offsets
+                                          are envelopes, a fifth element lists their offsets. If the
+                                          first command raises the revision, the fifth is followed
+                                          by "revision/1", at which a reader of 0.14.0 fails
 null                                      ends the blocks
 [misdated]                                the number of entries that may be dated too late
 [[mark, ...], text]                       `later_marks` and `marks_error`; a node of 0.14.0 does not
@@ -30,6 +32,7 @@ from dengine_sm._history.source import LogPosition, LogRange
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 from dengine_sm.log._envelopes import envelopes_in, with_envelopes
+from dengine_sm.log._revision_entry import REVISION_FORMAT, rise_in
 from dengine_sm.snapshots import send_files
 
 _PIECE_BYTES = 1 << 20
@@ -52,6 +55,8 @@ def pieces_of(log_range: LogRange) -> Iterator[bytes]:
 def _fields_of(block: EntryBlock) -> list[Any]:
     fields = [block.first_index, block.term, block.times, block.payloads]
     envelopes = envelopes_in(block.payloads)
+    if rise_in(block.payloads[0]):
+        return [*fields, envelopes, REVISION_FORMAT]
     return [*fields, envelopes] if envelopes else fields
 
 
@@ -75,10 +80,9 @@ def range_in(file: BinaryIO, scratch: Path) -> LogRange:
 
     def blocks() -> Iterator[EntryBlock]:
         file.seek(blocks_offset)
-        for index, term, times, commands, *envelopes in _items(file):
-            yield EntryBlock(
-                index, term, [*map(tuple, times)], with_envelopes(commands, *envelopes)
-            )
+        for index, term, times, commands, *extras in _items(file):
+            payloads = with_envelopes(commands, *extras[:1])
+            yield EntryBlock(index, term, [*map(tuple, times)], payloads)
 
     deque(blocks(), 0)
     [misdated] = next(_items(file))

@@ -28,7 +28,9 @@ def rewind(
     bump_revision: int | None,
     timers: Sequence[str],
     takes_over: bool,
-) -> tuple[dict[str, Any], list[str], str]:
+    *,
+    is_confirmed: bool,
+) -> tuple[dict[str, Any], list[str]]:
     """Restore the state of `source` at `until` into the directory `data_dir`.
 
     Return the facts for `--json`, lines of text about the pending tasks and timers, and the data's
@@ -52,7 +54,7 @@ def rewind(
             backend=backend,
             since=since,
             timers=timers,
-            bump_revision=bump_revision or 0,
+            bump_revision=bump_revision,
             takes_over=takes_over,
             goes_back=bool(until or branch),
         )

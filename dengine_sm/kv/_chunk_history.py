@@ -20,7 +20,9 @@ from itertools import islice, takewhile
 from typing import NamedTuple, Protocol
 
 from dengine_sm.kv._history import HISTORY_ROW_BYTES, HistoryRow, Pack, history_key
+from dengine_sm.kv._revision_rise import NO_KEY, raise_revision
 from dengine_sm.kv._state import State
+from dengine_sm.log._revision_entry import Rise
 
 RECORD_BYTES = 128
 """The rough bytes that a history record or an answer's entry takes beside its key and row."""
@@ -113,6 +115,11 @@ class ChunkHistory:
         for revision, stored, row in zip(revisions, keys, before, strict=True):
             self._record(state, revision, 0, stored, row)
             self.limit(state, revision)
+
+    def add_rise(self, state: State, rise: Rise) -> None:
+        """Raise the revision of a restored store, before any other change of the chunk."""
+        raise_revision(state, rise)
+        self._pending.add(state.revision, 0, NO_KEY, None)
 
     def limit(self, state: State, revision: int) -> None:
         """Keep the history within `history_bytes`, by giving up its older half when that is due.

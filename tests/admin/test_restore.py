@@ -186,7 +186,7 @@ async def test_a_bump_raises_the_revision_and_ends_old_watches(tmp_path: Path, k
 
 
 @pytest.mark.slow
-def test_backups_go_through_pipes_and_a_plain_restore_warns(tmp_path: Path) -> None:
+def test_backups_go_through_pipes(tmp_path: Path) -> None:
     restore(io.BytesIO(exported([KeyValue(b"a", b"1", 2, 2, 1, 0)], [], 2)), tmp_path / "first")
     os.mkfifo(pipe := tmp_path / "pipe")
 
@@ -194,14 +194,11 @@ def test_backups_go_through_pipes_and_a_plain_restore_warns(tmp_path: Path) -> N
     with ThreadPoolExecutor() as pool:
         piped = pool.submit(pipe.read_bytes)
         cli("backup", pipe, "--target", tmp_path / "first")
-    plain, bumped = (
-        cli("restore", "-", "--target", tmp_path / name, *more, input=data)
-        for name, more, data in (("a", [], printed), ("b", ["--bump-revision=5"], piped.result()))
-    )
+    for name, data in ("a", printed), ("b", piped.result()):
+        cli("restore", "-", "--target", tmp_path / name, input=data)
+        assert cli("get", "a", "--target", tmp_path / name).stdout == "1\n"
 
     assert pipe.is_fifo()
-    assert "--bump-revision" in plain.stderr
-    assert bumped.stderr == ""
 
 
 async def test_remaining_ttls_are_right_after_a_restart_and_in_a_backup(tmp_path: Path) -> None:

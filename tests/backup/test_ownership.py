@@ -21,7 +21,7 @@ EMPTY = {"empty_dir": Path("/data")}
 
 
 def restored(source=NEWEST, *, goes_back=False):
-    note = takeover_note(source, 10, goes_back=goes_back, is_bumped=False)
+    note = takeover_note(source, 10, goes_back=goes_back)
     return attrs.evolve(note, target=OTHER.target, token=OTHER.token, place=OTHER.place)
 
 
@@ -76,8 +76,8 @@ def test_which_directory_may_write(note, seen, facts, verdict, reason):
     assert reason in decision.reason if reason else not decision.reason
 
 
-@pytest.mark.parametrize(("is_bumped", "expected"), [(False, (2, 10)), (True, (0, 0))])
-def test_a_takeover_continues_the_history_unless_the_state_was_changed(is_bumped, expected):
-    note = takeover_note(NEWEST, 10, goes_back=False, is_bumped=is_bumped)
+@pytest.mark.parametrize(("is_restorable", "expected"), [(True, (2, 10)), (False, (0, 0))])
+def test_a_takeover_continues_the_history_if_that_leads_to_its_state(is_restorable, expected):
+    note = takeover_note(NEWEST, 10, goes_back=False, is_restorable=is_restorable)
 
     assert (note.parent, note.fork) == expected

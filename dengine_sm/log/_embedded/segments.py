@@ -17,7 +17,8 @@ is faster when the file does not grow.
 
 If some commands of a frame are envelopes, which have a session id, the payload lists their
 positions as a fourth item. Before a file gets the first frame with envelopes, the version in the
-file's header is raised from 3 to 4.
+file's header is raised from 3 to 4. A file that begins with the entry of `_revision_entry.py` has
+version 5, and is otherwise the same as one of version 4.
 
 A large command is written in pieces first. Frames of small commands may come between the pieces, so
 a small command waits for one piece at most. The frame with the large command's entry follows in the
@@ -47,12 +48,14 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
 from dengine_sm.files import make_directory, storage_errors, sync_path, write_at
 from dengine_sm.log._envelopes import envelopes_in, with_envelopes
+from dengine_sm.log._revision_entry import rise_in
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS, PurgedError
 
 SEGMENT_BYTES = 32 << 20
 _VERSION = 3
 _ENVELOPES_VERSION = 4
-_VERSIONS = (_VERSION, _ENVELOPES_VERSION)
+_REVISION_VERSION = 5
+_VERSIONS = (_VERSION, _ENVELOPES_VERSION, _REVISION_VERSION)
 HEADER = struct.Struct(">4sIIQQQQQI")
 FRAME = struct.Struct(">III")
 SYNCED = struct.Struct(">QQI")
@@ -155,7 +158,8 @@ def _write_segments(
     block = next(blocks, None)
     most_bytes = SEGMENT_BYTES
     while block:
-        segment = create_segment(directory, block.term, last, times)
+        version = _REVISION_VERSION if rise_in(block.payloads[0]) else _VERSION
+        segment = create_segment(directory, block.term, last, times, version)
         with open(segment.path, "ab") as file:
             while block and block.term == segment.term and file.tell() < most_bytes:
                 for times, run in groupby(
@@ -214,13 +218,17 @@ def is_unfinished(path: Path) -> bool:
     return path.name == "SYNCED" and path.read_bytes() == pack_synced(1, HEADER.size)
 
 
-def create_segment(directory: Path, term: int, before: LogId, times: tuple[int, int]) -> Segment:
+def create_segment(
+    directory: Path, term: int, before: LogId, times: tuple[int, int], version: int = _VERSION
+) -> Segment:
     first_index = before.index + 1
     path = directory / f"{first_index:020}.log"
     salt = secrets.randbits(32)
-    header = HEADER.pack(b"DSLG", _VERSION, salt, term, first_index, before.term, *times, 0)[:-4]
+    header = HEADER.pack(b"DSLG", version, salt, term, first_index, before.term, *times, 0)[:-4]
     _create_file(path, header + crc32(header).to_bytes(4, "big"))
-    return Segment(path, salt, term, first_index, before, times, next_index=first_index)
+    segment = Segment(path, salt, term, first_index, before, times, next_index=first_index)
+    segment.allows_envelopes = version >= _ENVELOPES_VERSION
+    return segment
 
 
 def allow_envelopes(segment: Segment) -> None:
@@ -370,7 +378,7 @@ def check_version(path: Path) -> None:
     is_version_damaged = any(crc == crc32(_with_version(header, known)) for known in _VERSIONS)
     if crc == crc32(header[:-4]) or (0 < version < 256 and not is_version_damaged):
         raise StorageFormatError(
-            f"{path}: has log format version {version}, expected version 3 or 4; use the "
+            f"{path}: has log format version {version}, expected version 3 to 5; use the "
             "release that wrote it; nothing was changed",
             path=path,
         )
@@ -383,7 +391,7 @@ def read_header(path: Path) -> Segment:
         raise _lost(path, "the header is damaged")
     magic, version, salt, term, first, term_before, *times, _ = HEADER.unpack(header)
     if magic != b"DSLG" or version not in _VERSIONS or path.stem != f"{first:020}":
-        raise _lost(path, f"expected a log file of version 3 or 4 from index {path.stem}")
+        raise _lost(path, f"expected a log file of version 3 to 5 from index {path.stem}")
     last = LogId(term_before, first - 1)
     return Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
 

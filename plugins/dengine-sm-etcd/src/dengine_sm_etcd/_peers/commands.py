@@ -41,8 +41,7 @@ _SALVAGE_STEPS = (
     "found' after the next step instead.",
     "Run 'dengine-sm peers member NEW_URL' on each host, under a supervisor: applications start no "
     "keeper there until you delete the file SUPERVISED.",
-    "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it. "
-    "For a key-value store, add --bump-revision, so that no fencing token repeats.",
+    "Run 'dengine-sm cluster seed FILE --target NEW_URL', and then start the applications with it.",
 )
 
 _url_argument = click.argument(
