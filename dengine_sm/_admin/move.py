@@ -5,6 +5,8 @@ first line is the reason that such a node reports. Its second line is JSON, by w
 finds where the earlier attempt stopped.
 
 A shared log whose data has moved is sealed instead: it gets a last record that no node reads past.
+`restore --take-over` ends a shared log in the same way.
+
 To *seed* a new shared log is to give it a snapshot after which its entries begin.
 """
 
@@ -13,20 +15,21 @@ from __future__ import annotations
 import filecmp
 import json
 import time
-from collections.abc import Callable
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from dengine_sm._admin.restore import restore_range, seed_log
 from dengine_sm._admin.temporary_node import TEMPORARY_NAME
 from dengine_sm._admin.verify import verify_directory
+from dengine_sm._backup.ownership import NOTE_FILE
 from dengine_sm._base.loop_thread import run_in_new_loop
 from dengine_sm._history.shared_log import OnServers, on_servers, unopened_log
-from dengine_sm._history.source import OLDEST, InDirectory, LogRange, range_of
+from dengine_sm._history.source import OLDEST, InDirectory, LogPosition, LogRange, range_of
 from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
-from dengine_sm.errors import CommitLogError, SnapshotError, StorageError
+from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
 from dengine_sm.node._state.carried_files import delete_notes
 from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_owner
@@ -139,38 +142,75 @@ def to_directory(
     Raises:
         DEngineError: the log is in use, the directory has data, or the move is not complete.
     """
-    with on_servers(config, scratch) as log, closing(DataDirectory(data_dir)) as directory:
-        _require_empty(directory)
-        if not log.has_data():
-            raise CommitLogError(f"{log.name} has no data; nothing was changed")
+    with on_servers(config, scratch) as log:
+        require_idle(log, data_dir)
+        log_range = range_of(log, OLDEST, None)
+        with replacing_log(log, data_dir, log_range, log_range.last, "move") as staging_dir:
+            restore_range(log_range, staging_dir, "", report)
 
-        _require_no_nodes(log)
-        log.refresh()
+        return log_range, log.name
+
+
+def require_idle(log: OnServers, data_dir: Path) -> None:
+    """Raise unless a shared log has data and no live node, and a directory is free to replace it.
+
+    Afterwards, `log` shows all that its last nodes have written.
+    """
+    _require_empty(DataDirectory(data_dir))
+    if not log.has_data():
+        raise CommitLogError(f"{log.name} has no data; nothing was changed")
+
+    _require_no_nodes(log)
+    log.refresh()
+
+
+@contextmanager
+def replacing_log(
+    log: OnServers, data_dir: Path, copied: LogRange, end: LogPosition, act: str
+) -> Iterator[Path]:
+    """Yield a directory to fill; then verify it, seal the log, and move the copy into `data_dir`.
+
+    Args:
+        log: the log that the directory replaces, after `require_idle`.
+        data_dir: a new or empty directory, or the one of an interrupted attempt.
+        copied: the range that the caller restores into the yielded directory.
+        end: where the log ended before the copy. If it has grown since, it is not sealed.
+        act: what the operator has to repeat after a failure, such as "move".
+    """
+    with closing(DataDirectory(data_dir)) as directory:
         directory.open(require_data=False, ignores_move=True)
         _require_empty(directory)  # again, under the lock
-        _note(data_dir, f"the move from {log.name} has not finished: repeat it", is_filling=True)
+        is_first_attempt = _note_in(data_dir) is None
+        _note(data_dir, f"the {act} from {log.name} has not finished: repeat it", is_filling=True)
 
         staging_dir = data_dir / "move.tmp"
         with storage_errors(data_dir, "fill"):
-            (data_dir / "STATE").unlink(missing_ok=True)
+            for name in ("STATE", NOTE_FILE):
+                (data_dir / name).unlink(missing_ok=True)
             delete_notes(data_dir)
             # An interrupted move may have left these directories.
             for path in (staging_dir, directory.log, directory.snapshots):
                 remove_directory(path)
 
-            log_range = range_of(log, OLDEST, None)
-            restore_range(log_range, staging_dir, "", report)
-            _verify_copy(staging_dir, log_range)
+            try:
+                yield staging_dir
+                _verify_copy(staging_dir, copied, act)
+                _require_unused(log, end, act)
+            except DEngineError:
+                if is_first_attempt:  # the log is still open, so nothing has to be finished
+                    remove_directory(staging_dir)
+                    (data_dir / MOVED).unlink()
+                raise
 
             # Sealing the log cannot be undone, so it waits until the copy is verified. It comes
             # before the deletion of `MOVED`, so that the directory and the log never accept writes
             # at the same time.
-            _require_unused(log, log_range)
             log.seal()
-            _require_unused(log, log_range)  # a write may have come just before the seal
+            _require_unused(log, end, act)  # a write may have come just before the seal
 
-            with suppress(FileNotFoundError):  # only commands that await a replay have checksums
-                (staging_dir / ANSWERS).rename(data_dir / ANSWERS)
+            for name in (ANSWERS, NOTE_FILE):
+                with suppress(FileNotFoundError):  # not every copy has these
+                    (staging_dir / name).rename(data_dir / name)
             for name in _FILLED:
                 (staging_dir / name).rename(data_dir / name)
             write_options(data_dir, options_in(staging_dir))
@@ -181,8 +221,6 @@ def to_directory(
             (data_dir / MOVED).unlink()
             sync_path(data_dir)
 
-        return log_range, log.name
-
 
 def _require_empty(directory: DataDirectory) -> None:
     with storage_errors(directory.path, "open"):
@@ -191,18 +229,19 @@ def _require_empty(directory: DataDirectory) -> None:
             raise StorageError(f"{directory.path}: {text}", path=directory.path)
 
 
-def _verify_copy(data_dir: Path, log_range: LogRange) -> None:
+def _verify_copy(data_dir: Path, log_range: LogRange, act: str) -> None:
     *_, last = findings = [*verify_directory(data_dir)]
     problems = [finding.problem for finding in findings if finding.problem]
-    if problems or last.last is None or last.last.index != log_range.last.index:
+    # A restore may have added an entry.
+    if problems or last.last is None or last.last.index < log_range.last.index:
         problem = problems[0] if problems else f"it ends at {last.last}"
-        raise StorageError(f"the copy is not sound: {problem}; repeat the move", path=data_dir)
+        raise StorageError(f"the copy is not sound: {problem}; repeat the {act}", path=data_dir)
 
 
-def _require_unused(log: OnServers, copied: LogRange) -> None:
+def _require_unused(log: OnServers, end: LogPosition, act: str) -> None:
     log.refresh()
-    if range_of(log, None, None).last != copied.last or log.nodes():
-        raise CommitLogError(f"a node has used {log.name} meanwhile; stop it, and repeat the move")
+    if range_of(log, None, None).last != end or log.nodes():
+        raise CommitLogError(f"a node has used {log.name} meanwhile; stop it, and repeat the {act}")
 
 
 def _require_no_nodes(log: OnServers) -> None:

@@ -20,11 +20,14 @@ from dengine_sm.cli._terminal import escaping, terminal_of
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-RETIRE_OLD_LOG = """\
+MOVE_MIRRORS = (
+    "move each mirror there: dengine-sm mirror DESTINATION --target NEW_LOCATION --replace"
+)
+RETIRE_OLD_LOG = f"""\
 if this replaces a shared log, its hosts and mirrors keep serving the old data until you:
   1. stop them, and seal the old log if it is open: dengine-sm move OLD_URL --target retired/
   2. start the service on the new location
-  3. move each mirror there: dengine-sm mirror DESTINATION --target NEW_LOCATION --replace"""
+  3. {MOVE_MIRRORS}"""
 """The advice on retiring an old shared log, which `restore`, `cluster seed` and `move` print."""
 
 

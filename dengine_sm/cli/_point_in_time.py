@@ -1,19 +1,25 @@
-"""`restore --until`: a new data directory with the state of a point in time."""
+"""`restore` from a history: a new data directory with the state of a point in time."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import click
+
+from dengine_sm._admin.move import replacing_log, require_idle
 from dengine_sm._admin.restore import Pending, restore_point
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
+from dengine_sm._history.shared_log import OnServers
+from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._history_options import read_range
-from dengine_sm.cli._output import progress_bar
+from dengine_sm.cli._output import MOVE_MIRRORS, progress_bar
 from dengine_sm.cli._target import Target
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
@@ -33,8 +39,8 @@ def rewind(
 ) -> tuple[dict[str, Any], list[str]]:
     """Restore the state of `source` at `until` into the directory `data_dir`.
 
-    Return the facts for `--json`, lines of text about the pending tasks and timers, and the data's
-    format.
+    Return the facts for `--json`, and lines of text about the pending tasks and timers. If
+    `takes_over`, a shared log is sealed, for which the user is asked unless `is_confirmed`.
     """
     data = source.data()
     path = data.path if data.is_local else None
@@ -42,13 +48,19 @@ def rewind(
         raise ConfigError(f"--target: expected a directory outside {path}")
 
     backend = stored_by(path) if path and path.is_dir() else ""
-    with (
-        read_range(source, None, until, branch, is_copied=True) as (log_range, scratch),
-        progress_bar("restoring") as advance,
-    ):
+    with ExitStack() as stack:
+        reading = read_range(source, None, until, branch, is_copied=True)
+        log_range, scratch = stack.enter_context(reading)
+
+        filled_dir = data_dir
+        old_log = log_range.source if takes_over else None
+        if isinstance(old_log, OnServers):
+            filled_dir = stack.enter_context(_sealing(old_log, log_range, data_dir, is_confirmed))
+
+        advance = stack.enter_context(progress_bar("restoring"))
         pending = restore_point(
             log_range,
-            data_dir,
+            filled_dir,
             scratch,
             advance,
             backend=backend,
@@ -83,7 +95,29 @@ def rewind(
                 "restore with --take-over, or give it an empty backup target"
             )
 
-    return facts, lines, log_range.format
+        if isinstance(old_log, OnServers):
+            facts["sealed"] = old_log.name
+            lines.append(f"{old_log.name} is sealed, so its hosts and mirrors refuse it")
+            lines.append(f"once the service runs on its new location, {MOVE_MIRRORS}")
+
+    return facts, lines
+
+
+@contextmanager
+def _sealing(
+    log: OnServers, log_range: LogRange, data_dir: Path, is_confirmed: bool
+) -> Iterator[Path]:
+    """Yield the directory into which to restore a range; afterwards, seal the range's log."""
+    # This end is the one that the range was chosen from, so no later commit is dropped unseen.
+    end = log_range.last if log_range.is_present else range_of(log, None, None).last
+    require_idle(log, data_dir)
+
+    if not is_confirmed:
+        prompt = f"{log.name} is sealed for good, so no host serves from it again. Go on?"
+        click.confirm(prompt, abort=True, err=True)
+
+    with replacing_log(log, data_dir, log_range, end, "restore") as staging_dir:
+        yield staging_dir
 
 
 def pending_lines(pending: Pending, how_to_cancel: str) -> list[str]:
