@@ -238,7 +238,7 @@ async def test_an_interrupted_recovery_can_be_repeated(tmp_path: Path) -> None:
     assert aside.is_dir()
     async with node_on(directory) as node:
         expected = (await node.scan()).entries
-        assert node.status().last_applied == last
+        assert node.status().last_applied.index == last.index + 1  # it raises the revision
     assert len(expected) > 30
 
     for step, files in sampled([*enumerate(disk.steps)], 30):

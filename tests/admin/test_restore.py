@@ -49,7 +49,7 @@ async def test_our_own_export_is_restored(tmp_path: Path, revision: int) -> None
     entries = [KeyValue(b"\1%04d" % n, b"x" * 9 * n, 2, n + 2, 3, 9 * (n % 2)) for n in range(2000)]
     data = exported(entries, [Lease(9, 60_000, 1, ())], revision)
 
-    restore(io.BytesIO(data), tmp_path)
+    restore(io.BytesIO(data), tmp_path, bump_revision=0)
 
     async with node_on(tmp_path, "journal", clock=ManualClock()) as node:
         assert [*(await node.range(ALL)).entries] == entries
@@ -71,7 +71,7 @@ async def test_a_bump_by_etcdutl_is_a_revision_without_a_key(tmp_path: Path, lat
     meta = [(b"scheduledCompactRev", place(2002))]
     data = database({b"key": sorted(rows.items()), b"meta": meta})
 
-    restore(io.BytesIO(data + hashlib.sha256(data).digest()), tmp_path)
+    restore(io.BytesIO(data + hashlib.sha256(data).digest()), tmp_path, bump_revision=0)
 
     async with node_on(tmp_path, "journal") as node:
         assert await node.revisions() == (2002 + later, 2002)
@@ -142,7 +142,7 @@ def of_etcd(tmp_path: Path) -> bytes:
 async def test_a_snapshot_of_etcd_has_history_leases_and_users(
     tmp_path: Path, of_etcd: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    restore(io.BytesIO(of_etcd), tmp_path / "node")
+    restore(io.BytesIO(of_etcd), tmp_path / "node", bump_revision=0)
 
     async with node_on(tmp_path / "node", clock=ManualClock()) as node:
         assert await node.revisions() == (6, 3)

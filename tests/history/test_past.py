@@ -198,7 +198,8 @@ async def test_keys_and_values_are_restored_to_a_time_also_with_a_higher_revisio
             await node.propose(encode_command(Put(b"key", value)))
             clock.advance(60)
 
-    for name, more, revision in (("plain", [], 3), ("bumped", ["--bump-revision", 100], 103)):
+    for name, amount, revision in (("exact", 0, 3), ("bumped", 100, 103)):
+        more = "--bump-revision", amount
         until = "2023-11-14 22:15 UTC"
         await asyncio.to_thread(
             cli, "restore", data, "--until", until, "--target", tmp_path / name, *more

@@ -344,4 +344,4 @@ async def test_an_old_snapshot_seeds_a_stream(old, tmp_path, is_directory):
     async with old.node(tmp_path, stream="seeded") as node:
         await assert_whole(node, parts=2)
         term = node.status().last_applied.term
-    assert told == {"event": "seeded", "log": "nats", "term": term, "index": 20}
+    assert told == {"event": "seeded", "log": "nats", "term": term, "index": 21}
