@@ -40,7 +40,7 @@ def case(request, unpacked, tmp_path, monkeypatch):
 
     pytest.importorskip("dengine_sm_lmdb")
     cli("verify", "--target", "backup.tar")
-    cli("restore", "backup.tar", "--target", "data")
+    cli("restore", "backup.tar", "--target", "data", "--bump-revision", "0")
     return request.param.replace("sqlite", "lmdb")  # a backup fits every backend
 
 

@@ -218,7 +218,7 @@ async def report(case, extent, etcd_endpoint=None):
     if "backup" in case:
         backend = "lmdb"  # a backup is compatible with every backend
         await cli("verify", "--target", "backup.tar")
-        await cli("restore", "backup.tar", "--target", "data")
+        await cli("restore", "backup.tar", "--target", "data", "--bump-revision", "0")
     elif "stopped" in case and "etcd" not in case:
         await cli("verify", "--target", "data")
     clock = set_up(case, backend, READ_MS, etcd_endpoint)
