@@ -15,7 +15,8 @@ from dengine_sm._admin.move import replacing_log, require_idle
 from dengine_sm._admin.restore import Pending, restore_point
 from dengine_sm._base.inputs import printable
 from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._history.shared_log import OnServers
+from dengine_sm._base.scratch import temporary_directory
+from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
 from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._history_options import read_range
@@ -46,6 +47,11 @@ def rewind(
     path = data.path if data.is_local else None
     if path and data_dir.resolve().is_relative_to(path.resolve()):
         raise ConfigError(f"--target: expected a directory outside {path}")
+
+    if takes_over and data.kind is Kind.LOG:
+        # The range is chosen afterwards, because a host that is stopping still changes the log.
+        with temporary_directory() as scratch, on_servers(source.config(), scratch) as log:
+            require_idle(log, data_dir)
 
     backend = stored_by(path) if path and path.is_dir() else ""
     with ExitStack() as stack:
@@ -108,10 +114,7 @@ def _sealing(
     log: OnServers, log_range: LogRange, data_dir: Path, is_confirmed: bool
 ) -> Iterator[Path]:
     """Yield the directory into which to restore a range; afterwards, seal the range's log."""
-    # This end is the one that the range was chosen from, so no later commit is dropped unseen.
-    end = log_range.last if log_range.is_present else range_of(log, None, None).last
-    require_idle(log, data_dir)
-
+    end = range_of(log, None, None).last
     if not is_confirmed:
         prompt = f"{log.name} is sealed for good, so no host serves from it again. Go on?"
         click.confirm(prompt, abort=True, err=True)

@@ -1,22 +1,26 @@
 """`restore --take-over` seals a shared log, or changes nothing."""
 
+import asyncio
 import sqlite3
+import uuid
 from collections import deque
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support.cli import cli, cli_json
+from support.counter import InMemory
 from support.polling import until
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.urls import Counter, on, service_on, url  # noqa: F401 - fixtures
 
-from dengine_sm import DEngineError, StorageError, connect
+from dengine_sm import DEngineError, NodeBuilder, StorageError, connect
 from dengine_sm._admin import move
 from dengine_sm._history.shared_log import OnServers
 from dengine_sm._locations.log_urls import located
 from dengine_sm.application._hosted.mirror import service
 from dengine_sm.application._hosted.mirror.sqlite import Sqlite
-from dengine_sm.config import LogSection, NodeConfig
+from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.formats import Finding
 
@@ -181,3 +185,23 @@ def test_a_forgotten_mirror_warns(url, first_index):
 def warning_of_mirror():
     with closing(sqlite3.connect("mirror.db")) as database:
         return database.execute("SELECT warning FROM _mirror").fetchone()[0]
+
+
+async def test_a_custom_machine_is_taken_over_from_postgres(
+    postgres_dsn, unseen_hosts, monkeypatch
+):
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(Path("cache").absolute()))
+    log = LogSection(url=f"{postgres_dsn}?schema=log_{uuid.uuid4().hex}")
+
+    def node_with(**sections):
+        return NodeBuilder(NodeConfig(**sections)).state_machine(InMemory).build()
+
+    async with node_with(log=log) as node:
+        first, _ = await node.propose_many([b"kept", b"dropped"])
+
+    await asyncio.to_thread(take_over, log.url, "--until", first.index, "--yes")
+
+    async with node_with(node=NodeSection(data_dir=Path("new"))) as node:
+        assert await node.read(b"count") == b"1"
+    with pytest.raises(DEngineError, match="sealed"):
+        await node_with(log=log).start()
