@@ -109,6 +109,7 @@ async def test_keys_keep_their_revisions_and_old_watches_end():
         assert [(event.revision, event.previous.value) for event in events] == [(revision, b"2")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["monday.tar", "data", "backup"])
 @pytest.mark.parametrize("amount", [0, 1000])
 async def test_a_given_amount_is_added(source, amount):
@@ -228,6 +229,7 @@ async def test_a_takeover_after_a_clean_stop_keeps_the_revision():
         assert await put(node, b"2") == revision + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_shipped", [True, False])
 async def test_a_takeover_without_a_handover_raises_the_revision(has_shipped, monkeypatch):
     monkeypatch.setattr("dengine_sm._backup.takeover.handover_s", lambda _: 0)

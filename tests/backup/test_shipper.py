@@ -322,10 +322,10 @@ async def test_a_silent_target_delays_no_commit_close_or_start(data, target, fau
 async def test_the_log_is_shipped_during_an_upload_that_a_close_gives_up(data, target, monkeypatch):
     write_object = layout.write_object
 
-    def without_parts(target, name, content):
+    def without_parts(target, name, *content):
         if name.startswith("parts/"):
             raise TargetUnavailableError("too large")
-        write_object(target, name, content)
+        write_object(target, name, *content)
 
     monkeypatch.setattr(layout, "write_object", without_parts)
     async with node_on(data, target) as node:
@@ -518,7 +518,7 @@ async def test_the_backup_goes_on_after_a_recovery_that_lost_nothing(data, targe
     await go_on(node.config, "file", from_state=False)
     async with node_on(data) as node:
         await shipped(node)
-    assert [one.term for one in entries_in(target)][-1] == 2
+    assert [one.term for one in entries_in(target)][-1] == 3  # the term 2 raises the revision
 
 
 @pytest.mark.slow
