@@ -30,10 +30,8 @@ from dengine_sm._backup.targets import open_target
 from dengine_sm._backup.writer import BranchWriter, Source, survey
 from dengine_sm._base import inputs
 from dengine_sm._base.format_names import (
-    MachineKind,
     as_custom,
     is_built_in,
-    kind_of,
     rename_advice,
     without_version,
 )
@@ -44,6 +42,7 @@ from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError
 from dengine_sm.log._embedded import create_log
+from dengine_sm.log._revision_entry import rise_for
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.snapshots import SnapshotStore
 
@@ -121,6 +120,8 @@ class Takeover:
         self._last = LogId.ZERO
         """The id of the last log entry that was restored so far, from a snapshot or from the log.
         """
+        self._times = 0, 0
+        """The times of the entry `_last`, as far as they are known."""
         self._first_format = ""
         """The state machine's format at the point where the restored log begins. It comes from the
         snapshot, or else from the log's first change of version. If it is empty, the format in the
@@ -223,6 +224,8 @@ class Takeover:
             yield from self._news()
             if self._wait_for_writer():
                 yield from self._news()
+            if (rise := rise_for(stored)) and not self._is_handed_over():
+                yield rise.entry_after(self._last, max(self._times, (time_ms, 0)))
 
         start = self._last
         create_log(data_dir / "log", start, (time_ms, 0), blocks())
@@ -234,12 +237,13 @@ class Takeover:
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
         text = "%s: is restored up to position %d, and has taken %s over"
-        if kind_of(stored) is MachineKind.KEY_VALUE:
-            text += (
-                ". If later commits were lost, their revisions and fencing tokens are used again"
-            )
-
         logger.warning(text, data_dir, index, name)
+
+    def _is_handed_over(self) -> bool:
+        """Tell whether the previous writer has acknowledged nothing after the restored entries."""
+        number, _ = self._last_writer()
+        closing = layout.closing_name(number, self._last.index)
+        return closing in layout.list_closings(self._target, number)
 
     def _news(self) -> Iterator[EntryBlock]:
         """List the backup again, and yield the log entries that have not been restored yet."""
@@ -365,6 +369,7 @@ class Takeover:
             if is_custom and not self._first_format and (change := first_change(block.payloads)):
                 self._first_format = as_custom(change.old)
             self._last = block.last_id
+            self._times = block.times[-1]
             yield block
 
 
@@ -407,7 +412,7 @@ def keep_backup(data_dir: Path, where: str, reached: int) -> tuple[str, int]:
         writer = BranchWriter.open(target, source, None, time.time_ns() // 10**6)
 
     new_note = takeover_note(
-        writer.branch, writer.end, goes_back=False, is_bumped=not writer.is_restorable
+        writer.branch, writer.end, goes_back=False, is_restorable=writer.is_restorable
     )
     place = place_of(data_dir)
     write_note(

@@ -339,7 +339,8 @@ class OnServers:
                 waits = False
                 if records := self._call("read the log", self._store.read, place):
                     if any(record.data == SEAL for record in records):
-                        raise ConfigError(f"{self.name}: 'dengine-sm move' has moved its data")
+                        text = "'dengine-sm move' or 'restore --take-over' has moved its data"
+                        raise ConfigError(f"{self.name}: {text}")
                     place = Place(*records[-1][:2])
                     items = decoder.read(records)
                     yield from (item.entries for item in items if type(item) is Committed)

@@ -27,6 +27,7 @@ from dengine_sm.cli._terminal import terminal_of
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._revision_entry import rise_in
 from dengine_sm.log._version_entries import change_in, unescape
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.snapshots import sessions_in
@@ -253,7 +254,9 @@ def _kv_calls(data: bytes, filters: _Filters) -> list[Json] | None:
     try:
         command: Any = kv.decode_command(data)
     except ValueError:
-        return None if filters.commands or filters.key is not None else []
+        if filters.commands or filters.key is not None:
+            return None
+        return [{"kind": "call", "name": "restore", "arguments": {}}] if rise_in(data) else []
 
     command = command.command if isinstance(command, kv.InSession) else command
     # An empty `SetUsers` only reads the users.

@@ -81,6 +81,7 @@ from dengine_sm.kv._state import (
     next_headers,
     stored_key,
 )
+from dengine_sm.log._revision_entry import rise_in
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._overlay import Patched
 from dengine_sm.storage._rows import STATE, Rows
@@ -254,6 +255,10 @@ class Execution:
         times = block.times
         puts = plain_puts(payloads)
         position = 0
+        if block.term != self.state.term and (rise := rise_in(payloads[0])):
+            self._history.add_rise(self.state, rise)
+            position = 1
+
         while position < len(payloads):
             self._advance(*times[position])
             stop = self._end_of_puts(puts, times, position)

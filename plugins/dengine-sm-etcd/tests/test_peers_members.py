@@ -235,7 +235,8 @@ def test_a_survivor_is_salvaged_into_a_new_cluster(peers):
     assert peers.spawn("early", *salvage).wait() == 3
     peers.stop(0, 1, 2)
     before = {one: one.stat().st_mtime_ns for one in peers.data(2).rglob("*")}
-    assert peers.spawn("salvage", *salvage).wait() == 0, peers.output("salvage")
+    (peers.root / "shop.tar").write_text("no backup")
+    assert peers.spawn("salvage", *salvage, "--overwrite").wait() == 0, peers.output("salvage")
     for text in ("up to position", "newest writes may be missing", "Keep the lost hosts off"):
         assert text in peers.output("salvage")
     assert {one: one.stat().st_mtime_ns for one in peers.data(2).rglob("*")} == before

@@ -174,7 +174,8 @@ def what_the_tools_say(root, format):
         restored = cli(
             "restore", str(root / place), "--until", "now", "--target", f"{root}/{place}2"
         )
-        said += [restored.exit_code, "revision" in restored.output]
+        commits = cli_json("history", "--all", "--target", f"{root}/{place}2")
+        said += [restored.exit_code, len(commits)]  # no entry raises a revision
     return said
 
 
