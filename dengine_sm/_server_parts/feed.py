@@ -17,17 +17,17 @@ from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from itertools import chain, islice, takewhile
+from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from dengine_sm._base.lazy import LazyModule
 from dengine_sm._capabilities import Capabilities
 from dengine_sm._server_parts.previous_values import Copies, Copy
+from dengine_sm._server_parts.range_index import RangeIndex
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.kv import Event, Range
-from dengine_sm.kv._commands import is_in_range
 from dengine_sm.kv._events import AbridgedEvent, ReadPrevious, completed, size_of
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, machine_of
@@ -228,16 +228,16 @@ class Feed:
         self._starting = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._failure: Exception | None = None
-        self._users: list[Callable[[], None]] = []
-        self._of_keys: dict[bytes, list[Watcher]] = {}
-        self._of_ranges: list[Watcher] = []
+        self._users: dict[object, Callable[[], None]] = {}
+        self._watchers: RangeIndex[Watcher] = RangeIndex()
         self._with_previous: set[Watcher] = set()
         self._copies = Copies(node.config.node.data_dir)
 
     @asynccontextmanager
     async def use(self, wake: Callable[[], None]) -> AsyncIterator[None]:
         """Keep the feed running during a block; `wake` is called if the feed fails or closes."""
-        self._users.append(wake)
+        user = object()
+        self._users[user] = wake
         try:
             async with self._starting:
                 if self._task is None:
@@ -248,14 +248,14 @@ class Feed:
                     self._failure = None
             yield
         finally:
-            self._users.remove(wake)
+            del self._users[user]
             if not self._users:
                 self._stop(None)
 
     async def _skip(self) -> None:
         """Move the feed to the newest revision; watchers read the skipped ones from the history."""
         revision, _ = await core_of(self._node).known_revisions()
-        for watcher in [*self._of_ranges, *chain(*self._of_keys.values())]:
+        for watcher in [*self._watchers]:
             if not watcher.is_behind:
                 watcher.is_behind = watcher.was_skipped = True
                 watcher.revision = max(watcher.revision, self.revision + 1)
@@ -277,7 +277,7 @@ class Feed:
             task.cancel()
         # A stopped feed does not notice a purge, so an open copy could keep erased values.
         self._copies.close()
-        for wake in self._users:
+        for wake in self._users.values():
             wake()
 
     def check(self) -> None:
@@ -362,7 +362,7 @@ class Feed:
         """
         revision, events, abridged = page
         keys, order = await asyncio.to_thread(_sorted_by_key, events)
-        watchers = [*self._of_ranges, *chain(*self._of_keys.values())]
+        watchers = [*self._watchers]
         encoded: defaultdict[int, dict[object, bytes]] = defaultdict(dict)
         first_revision = self.revision + 1
         self.revision = revision
@@ -388,16 +388,7 @@ class Feed:
         with_news: dict[Watcher, None] = {}
         for event in events:
             encoded: dict[object, bytes] = {}
-            watchers = self._of_keys.get(event.key, [])
-            if self._of_ranges:
-                key = event.key
-                watchers = watchers + [
-                    watcher
-                    for watcher in self._of_ranges
-                    if is_in_range(key, watcher.key, watcher.end)
-                ]
-
-            for watcher in watchers:
+            for watcher in self._watchers.find(event.key):
                 if watcher.receive(event, encoded):
                     with_news[watcher] = None
 
@@ -407,8 +398,7 @@ class Feed:
     def add(self, watcher: Watcher) -> None:
         """Register a watcher; it starts out behind if the feed has already passed its revision."""
         watcher.is_behind = watcher.revision <= self.revision
-        watchers = self._of_ranges if watcher.end else self._of_keys.setdefault(watcher.key, [])
-        watchers.append(watcher)
+        self._watchers.add(watcher, watcher.key, watcher.end)
         if watcher.with_previous:
             self._with_previous.add(watcher)
 
@@ -419,13 +409,7 @@ class Feed:
             _, copy = watcher.copies.popitem()
             copy.release()
 
-        if watcher.end:
-            self._of_ranges.remove(watcher)
-            return
-        watchers = self._of_keys[watcher.key]
-        watchers.remove(watcher)
-        if not watchers:
-            del self._of_keys[watcher.key]
+        self._watchers.remove(watcher, watcher.key, watcher.end)
 
     async def catch_up(self, watcher: Watcher) -> None:
         """Queue the next changes for a watcher whose `needs_history` is true.

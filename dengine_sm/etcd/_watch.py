@@ -7,6 +7,7 @@ several responses into which etcd's protocol splits a response that is too long.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -41,7 +42,6 @@ class _Watch(Watcher):
     encoded_id = b""
     """The watch's id, encoded as a field of a `WatchResponse`."""
     takes_fragments = False
-    wants_notices = False
     first_revision = 0
     """The start revision that the client asked for.
 
@@ -97,11 +97,11 @@ class WatchStream:
         self._encoded_header = store.encoded_header
         self._woken = woken
         self._watches: dict[int, _Watch] = {}
-        self._wanting_notices = 0
-        """The number of watches that want progress notifications."""
+        self._wanting_notices: dict[int, _Watch] = {}
+        """The watches, by id, that want progress notifications."""
         self._next_id = 0
         self._answers: asyncio.Queue[Any] = asyncio.Queue()
-        self._ready: dict[int, _Watch] = {}
+        self._ready: OrderedDict[int, _Watch] = OrderedDict()
         """The watches, by id, that have unread changes or have to catch up from the history."""
         self._asks_for_progress = False
         self._is_waiting = False
@@ -212,9 +212,9 @@ class WatchStream:
         watch.encoded_id = pb.WatchResponse(watch_id=watch_id).SerializeToString()
         watch.first_revision = request.start_revision
         watch.takes_fragments = request.fragment
-        watch.wants_notices = request.progress_notify
         self._watches[watch_id] = watch
-        self._wanting_notices += watch.wants_notices
+        if request.progress_notify:
+            self._wanting_notices[watch_id] = watch
         self._feed.add(watch)
         if watch.is_behind:
             self._wake(watch_id)
@@ -238,7 +238,7 @@ class WatchStream:
 
     def _remove(self, watch_id: int) -> None:
         watch = self._watches.pop(watch_id)
-        self._wanting_notices -= watch.wants_notices
+        self._wanting_notices.pop(watch_id, None)
         self._feed.remove(watch)
         self._ready.pop(watch_id, None)
 
@@ -261,8 +261,8 @@ class WatchStream:
                 self._answers.task_done()
 
             if self._ready:
-                watch_id = next(iter(self._ready))
-                await self._deliver(watch_id, self._ready.pop(watch_id))
+                watch_id, watch = self._ready.popitem(last=False)
+                await self._deliver(watch_id, watch)
                 continue
 
             if self._asks_for_progress:
@@ -340,8 +340,8 @@ class WatchStream:
         await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id))
 
     async def _notify(self) -> None:
-        for watch_id, watch in list(self._watches.items()):
-            if watch.wants_notices and not watch.unread and not watch.needs_history:
+        for watch_id, watch in list(self._wanting_notices.items()):
+            if not watch.unread and not watch.needs_history:
                 if watch.is_idle:
                     await self._send_progress(watch_id, [watch])
                 watch.is_idle = True

@@ -14,7 +14,6 @@ from asyncio import StreamReader, StreamWriter
 from asyncio.subprocess import PIPE
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, aclosing, asynccontextmanager, contextmanager, suppress
-from itertools import chain
 from pathlib import Path
 from unittest.mock import ANY
 
@@ -159,8 +158,7 @@ async def test_a_holder_without_a_server_knows_first_that_its_lock_is_lost(
 
 def watched(server: NodeServer) -> list[bytes]:
     """Return the key or prefix of each watch that has caught up with the store."""
-    feed = server._feed
-    watchers = chain(feed._of_ranges, *feed._of_keys.values())
+    watchers = server._feed._watchers
     return sorted(one.key for one in watchers if not one.is_behind)
 
 

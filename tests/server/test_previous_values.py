@@ -200,7 +200,7 @@ async def test_a_client_of_d_engine_outlasts_a_compaction(store):
     async with Channel(store.address) as channel, channel.stream(method) as call:
         await call.send(request.SerializeToString())
         call.end()
-        await until_async(lambda: store.feed._of_ranges)
+        await until_async(lambda: [*store.feed._watchers])
         await store.propose(DELETE)
         await store.until_stalled()
 
