@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
-
+from dengine_sm._base.watched_rows import ReadSet, part_hash
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
-
-ReadSet: TypeAlias = dict[tuple[bytes, int], int]
-"""A hash of each row that was read, by its key and the offset from which it was read.
-
-It is empty before a watched query's first run, and if the result depends on more than rows, such as
-the time.
-"""
 
 
 class Recording(Overlay):
@@ -42,8 +34,4 @@ def has_changed(read: ReadSet, rows: Rows) -> bool:
         return True
 
     get = rows.get
-    for (key, start), row_hash in read.items():
-        row = get(key)
-        if hash(row and row[start:]) != row_hash:
-            return True
-    return False
+    return any(part_hash(get(key), start) != read_hash for (key, start), read_hash in read.items())

@@ -41,7 +41,7 @@ async def test_idle_watches_sleep_until_their_change_or_the_close(where, monkeyp
         busy, *idle = watches = [one.watch(Pages.views_of, page) for page in range(4)]
         assert [await anext(watch) for watch in watches] == [1] * 4
         changed, cancelled, closed = (asyncio.ensure_future(anext(watch)) for watch in idle)
-        await until_async(lambda: len(idle_of(one)._waiting) == 3)
+        await until_async(lambda: len(idle_of(one)._rows.waiting) == 3)
         monkeypatch.setattr(_Watch, "rerun", lambda w, state: woken.add(w) or rerun(w, state))
 
         cancelled.cancel()
@@ -52,7 +52,7 @@ async def test_idle_watches_sleep_until_their_change_or_the_close(where, monkeyp
         await first.execute(Pages.visit, 1)
 
         assert await changed == 2
-        await until_async(lambda: len(idle_of(one)._waiting) == 1)
+        await until_async(lambda: len(idle_of(one)._rows.waiting) == 1)
         waiting = idle_of(one)
 
     with pytest.raises(ClientError, match="closed"):

@@ -26,6 +26,7 @@ from dengine_sm._base.overload.shed import LIMIT, is_spared
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call, watched_command
 from dengine_sm._base.unfrozen_time import unfrozen_s
+from dengine_sm._base.watched_rows import ReadSet
 from dengine_sm._connect.base_connection import AsyncBase, BaseConnection, BlockingBase
 from dengine_sm._connect.opener import Opener
 from dengine_sm._connect.serving import AsyncServing
@@ -39,7 +40,6 @@ from dengine_sm.application._model.operations import own_method
 from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.application._runtime.calls import check_key
 from dengine_sm.application._runtime.queries import ReadableState
-from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.application.failures import InvalidCallError, _MigrationPending
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError, UnsupportedError

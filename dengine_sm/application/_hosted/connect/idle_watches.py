@@ -8,23 +8,17 @@ from __future__ import annotations
 import math
 import os
 import threading
-from concurrent.futures import Future
-from contextlib import closing, suppress
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 from dengine_sm._base.greenlets import stay_in
 from dengine_sm._base.threads import start_in_empty_context
-from dengine_sm.application._runtime.queries import ReadableState
-from dengine_sm.application._runtime.read_set import ReadSet, has_changed
+from dengine_sm._base.watched_rows import ReadSet, WatchedRows, can_wait_for
 
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
-
-_MOST_ROWS = 1000
-"""The most rows that the shared thread checks for one watch after a commit. A watch whose query has
-read more rows checks them for changes itself, so that it delays no other watch.
-"""
 
 
 class IdleWatches:
@@ -36,7 +30,7 @@ class IdleWatches:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._has_news = threading.Event()
-        self._waiting: dict[Future[None], tuple[ReadSet, Future[None]]] = {}
+        self._rows: WatchedRows[Future[None]] = WatchedRows()
         self._has_thread = False
 
     def next_change(self, local: LocalReader, read: ReadSet, commit: Future[None]) -> Future[None]:
@@ -47,16 +41,20 @@ class IdleWatches:
             read: the rows that the query has read.
             commit: the future that `next_commit` returned before the query ran.
         """
-        if not 0 < len(read) <= _MOST_ROWS:
+        if not can_wait_for(read):
             return commit
+
         with self._lock:
             if not self._has_thread:
                 run = partial(self._run, local, os.getpid())
                 thread = threading.Thread(target=run, name="dengine_sm watches", daemon=True)
                 start_in_empty_context(thread)
                 self._has_thread = True
+
             changed: Future[None] = Future()
-            self._waiting[changed] = read, commit
+            changed.add_done_callback(self._rows.remove)
+            self._rows.add(changed, read)
+
         commit.add_done_callback(self._wake)
         return changed
 
@@ -68,44 +66,22 @@ class IdleWatches:
             self._has_news.wait()
             self._has_news.clear()
             stay_in(pid)
-            with self._lock:
-                due = {
-                    future: read
-                    for future, (read, commit) in self._waiting.items()
-                    if commit.done()
-                }
+            for changed in self._due(local):
+                with suppress(InvalidStateError):  # the watch was cancelled
+                    changed.set_result(None)
 
-            kept = self._keep_unchanged(local, due)
             with self._lock:
-                self._waiting.update(kept)
-                for future in due.keys() - kept.keys():
-                    if self._waiting.pop(future, None) and future.set_running_or_notify_cancel():
-                        future.set_result(None)
-                if not self._waiting:
+                if not self._rows.waiting:
+                    self._rows = WatchedRows()  # the old index may still have removed watches
                     self._has_thread = False
                     return
 
-    def _keep_unchanged(
-        self, local: LocalReader, due: dict[Future[None], ReadSet]
-    ) -> dict[Future[None], tuple[ReadSet, Future[None]]]:
-        """After a commit, return the watches of `due` that can keep waiting.
-
-        These are the watches whose queries have read no changed row. Each comes with the rows that
-        it has read, and a future of the next commit.
-        """
-
-        def unchanged(state: ReadableState) -> list[Future[None]]:
-            with closing(state.view()) as view, state.errors("read"):
-                return [
-                    future
-                    for future in due
-                    if not (future.cancelled() or has_changed(due[future], view))
-                ]
-
-        # After an error, all these watches are woken, and each gets the error from its own query.
+    def _due(self, local: LocalReader) -> list[Future[None]]:
+        """Return the watches to wake after a commit, and have the next commit wake this thread."""
+        # After an error, all watches are woken, and each gets the error from its own query.
         with suppress(Exception):
-            if not (local.is_closed or all(future.cancelled() for future in due)):
-                commit = local.next_commit()
-                commit.add_done_callback(self._wake)
-                return {future: (due[future], commit) for future in local.run(unchanged, -math.inf)}
-        return {}
+            if self._rows.waiting and not local.is_closed:
+                local.next_commit().add_done_callback(self._wake)
+                return local.run(self._rows.changed, -math.inf)
+
+        return [*self._rows.waiting.copy()]
