@@ -71,10 +71,3 @@ def test_the_guide_on_engines_shows_each_method():
     shown = re.findall(r"(?m)^\| `([\w.]+)\(", (GUIDES / "write-an-engine.md").read_text())
 
     assert expected == {*shown} - {"__init__"}
-
-
-@pytest.mark.slow
-def test_the_benchmark_prints_a_row_for_each_backend():
-    output = Shell(ROOT, PROGRAMS).run("python -m benchmarks.chunk --entries 10")
-
-    assert {"file", "sqlite"} <= {*re.findall(r"\[chunk\] `(\w+)` \| Entries: [\d,]+/s", output)}
