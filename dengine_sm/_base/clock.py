@@ -3,12 +3,17 @@
 Wall clocks jump, but the time of a log must not. Elapsed time follows the host's boot clock, and
 stands still while no node runs. So setting the wall clock neither expires a key early nor keeps a
 key for too long.
+
+On a shared log, a host whose wall clock is far from the median of the clocks that it knows uses
+that median instead.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
+from collections.abc import Iterable
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import Protocol
@@ -28,6 +33,10 @@ _STANDS_STILL = (
     "wrong. That time never decreases, so entry.time_ms stands still until this clock reaches it. "
     "Synchronize the clocks of all hosts, and measure durations with entry.elapsed_ms, which runs "
     "on. In a Machine, self.now and timers follow the wall clock"
+)
+_OVERRULED = (
+    "this host's clock is {}, so the node uses the median of the clocks of the hosts and the log's "
+    "server; synchronize those clocks"
 )
 
 logger = logging.getLogger("dengine_sm.node")
@@ -66,7 +75,7 @@ class ManualClock:
             await node.tick()
 
     On a shared log, this clock reaches `call_at` and periodic commands, but not `call_later`, TTLs
-    or the back-off of tasks.
+    or the back-off of tasks. It is never compared with the clocks of other hosts.
     """
 
     def __init__(self, wall_ms: int = 1_700_000_000_000) -> None:
@@ -96,6 +105,15 @@ class LogClock:
 
     def __init__(self, source: Clock) -> None:
         self._source = source
+        self.boot_ms = source.boot_ms
+        self.is_given = type(source) is not SystemClock
+        """Whether the program has given the clock, which then is never overruled."""
+        self._others_ms: tuple[int, ...] = ()
+        """The other known wall clocks, each minus this host's boot clock."""
+        self._agreed_from_ms = -math.inf
+        self._agreed_to_ms = math.inf
+        """The range of `own_offset_ms` in which no other clock is far from this host's."""
+
         self._wall_ms = 0
         self._has_warned = False
         """Whether a warning has been logged since the wall clock last fell behind the entries."""
@@ -177,10 +195,57 @@ class LogClock:
         """Return the elapsed time of the log now."""
         return self._elapsed_at_boot_ms + self._source.boot_ms()
 
+    def own_offset_ms(self) -> int:
+        """Return this host's wall clock minus its boot clock; it changes when the former is set."""
+        return self._source.wall_ms() - self._source.boot_ms()
+
+    def compare_with(self, offsets_ms: Iterable[int]) -> None:
+        """Replace the other known wall clocks. Each is given minus this host's boot clock."""
+        self._others_ms = others_ms = tuple(offsets_ms)
+        self._agreed_from_ms = max(others_ms, default=-math.inf) - JUMP_MS
+        self._agreed_to_ms = min(others_ms, default=math.inf) + JUMP_MS
+
+    def is_in_doubt(self) -> bool:
+        """Tell whether this host's clock is far from another one, or far behind the log's time."""
+        wall_ms = self._source.wall_ms()
+        is_agreed = self._agreed_from_ms <= wall_ms - self._source.boot_ms() <= self._agreed_to_ms
+        return not is_agreed or wall_ms < self._wall_ms - JUMP_MS
+
+    def _corrected(self, wall_ms: int, boot_ms: int) -> int:
+        """Return the median of the known clocks if `wall_ms` is far from it, and else `wall_ms`.
+
+        A clock that is far behind the log's newest entry has no say, unless all are. Of two middle
+        clocks the earlier counts, because a late timer does less harm than an early one.
+        """
+        times_ms = sorted([wall_ms, *(boot_ms + offset_ms for offset_ms in self._others_ms)])
+        times_ms = [ms for ms in times_ms if ms >= self._wall_ms - JUMP_MS] or times_ms
+        median_ms = times_ms[(len(times_ms) - 1) // 2]
+        return median_ms if abs(wall_ms - median_ms) > JUMP_MS else wall_ms
+
+    def error_ms(self) -> int:
+        """Return how far this host's clock is ahead of the time that the node uses; normally 0."""
+        if not self._others_ms:
+            return 0
+
+        wall_ms = self._source.wall_ms()
+        return wall_ms - self._corrected(wall_ms, self._source.boot_ms())
+
+    def system_ms(self) -> int:
+        """Return the system's time, corrected as the node's is, even if another clock is given."""
+        return time.time_ns() // 1_000_000 - self.error_ms()
+
+    def problem(self) -> str:
+        """Say that this host's clock is overruled; empty if it is not."""
+        error_ms = self.error_ms()
+        return _OVERRULED.format(deviation(error_ms)) if error_ms else ""
+
     def present(self) -> tuple[int, int]:
         """Return the wall-clock time and the elapsed time; warn if the wall clock jumped ahead."""
         wall_ms = self._source.wall_ms()
         boot_ms = self._source.boot_ms()
+        if not self._agreed_from_ms <= wall_ms - boot_ms <= self._agreed_to_ms:
+            wall_ms = self._corrected(wall_ms, boot_ms)
+
         before_ms = self._wall_at_boot_ms
         self._wall_at_boot_ms = wall_ms - boot_ms
         if (ahead_ms := self._wall_at_boot_ms - before_ms) > JUMP_MS:
@@ -189,13 +254,23 @@ class LogClock:
 
     def stamp(self) -> tuple[int, int]:
         """Return `(time_ms, elapsed_ms)` for entries that are appended now."""
-        if (wall_ms := self._source.wall_ms()) >= self._wall_ms:
+        wall_ms = self._source.wall_ms()
+        boot_ms = self._source.boot_ms()
+        if not self._agreed_from_ms <= wall_ms - boot_ms <= self._agreed_to_ms:
+            wall_ms = self._corrected(wall_ms, boot_ms)
+
+        if wall_ms >= self._wall_ms:
             self._wall_ms = wall_ms
             self._has_warned = False
         elif self._wall_ms - wall_ms > JUMP_MS and not self._has_warned:
             self._has_warned = True
             logger.warning(_STANDS_STILL, _duration(self._wall_ms - wall_ms))
-        return self._wall_ms, self.elapsed_ms()
+        return self._wall_ms, self._elapsed_at_boot_ms + boot_ms
+
+
+def deviation(ahead_ms: int) -> str:
+    """Say how far a clock is off, such as `0:05:00 ahead`."""
+    return f"{_duration(abs(ahead_ms))} {'ahead' if ahead_ms > 0 else 'behind'}"
 
 
 def _duration(ms: int) -> timedelta:

@@ -68,7 +68,9 @@ class StoreClient:
         self.store = store
         self.clock = clock
         self.retry = RetryPolicy(self.timeout_s)
-        self.manifest = SnapshotManifest(store, self.retry, count_retained)
+        self.manifest = SnapshotManifest(
+            store, self.retry, lambda times_ms: count_retained(self.by_own_clock(times_ms))
+        )
         self.manifest.send_files = self.send_files
         self.progress = asyncio.Event()
         """Wakes the callers of `Follower.until`. It is set when records were read or applied, when
@@ -78,6 +80,11 @@ class StoreClient:
         self.loss: DataLossError | None = None
         self.metadata = await in_thread(LocalMetadata, self._directory)
         self.is_open = True
+
+    def by_own_clock(self, times_ms: Sequence[int]) -> list[int]:
+        """Convert times of the log to this host's clock, which may be wrong, to compute ages."""
+        error_ms = self.clock.error_ms()
+        return [time_ms + error_ms for time_ms in times_ms]
 
     async def call(self, what: str, call: Callable[[], Awaitable[T]]) -> T:
         """Call the store with retries; `what` names the action in error messages.

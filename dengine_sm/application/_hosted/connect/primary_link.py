@@ -68,6 +68,8 @@ class PrimaryLink:
         """The thread that is making a request on `_client`."""
         self.position: tuple[int, bytes] = (0, b"")
         """The log index of the node's state and the id of its last effect, in its latest answer."""
+        self.clock_error_ms = 0
+        """How far this host's clock is ahead of the node's time, as of the latest barrier."""
         self._barrier_s = -math.inf
         """The monotonic time at which the latest completed read barrier began."""
         self._wanted = self._reached = object()
@@ -172,7 +174,8 @@ class PrimaryLink:
         wanted = self._wanted
         before = self.position
         now_s = time.monotonic()
-        index, base, _ = self._send(client, Request.BARRIER, 0, began_s)
+        index, base, result = self._send(client, Request.BARRIER, 0, began_s)
+        self.clock_error_ms = result["clock_error_ms"] if type(result) is dict else 0
         with holding(self._lock):
             if self.position is before or self.position == (index, base):
                 self.position = index, base
