@@ -33,7 +33,8 @@ from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._internal import build_as
+from dengine_sm.node._commands.downtime import count_downtime
+from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Role
 
 TEMPORARY_NAME = "visitor"
@@ -100,6 +101,7 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
     history = HistorySection(max_age_s=math.inf)
     config = attrs.evolve(config, history=history, backup=backup)
     async with _build(config, source) as node:
+        await count_downtime(core_of(node))
         yield node
 
 

@@ -100,7 +100,7 @@ class Put:
     value: bytes | None
     """None keeps the value that the key has, which must exist."""
     ttl_ms: int | None = None
-    """Milliseconds of elapsed log time until the key is gone; None keeps it for ever."""
+    """Milliseconds until the key is gone, also while no node runs; None keeps it for ever."""
     lease: int | None = 0
     """The id of the lease at whose end the key is deleted; 0 for no lease. With None, the key must
     exist, and keeps its present lease.

@@ -46,6 +46,7 @@ from dengine_sm.kv._commands import (
     plain_puts,
 )
 from dengine_sm.kv._deadline_queue import DeadlineQueue, KnownDeadlines
+from dengine_sm.kv._downtime import FIRST_NOTE, NOTE_TTL_MS, first_note
 from dengine_sm.kv._ranges import check_revision, compare_rows, read_range, rows_in
 from dengine_sm.kv._results import (
     COMPACTED,
@@ -195,6 +196,8 @@ class Execution:
         self.rejected: set[int] = set()
         self.applied = base
         """Describes the state that the machine has once `rows` are written."""
+        self.sequel: bytes | None = None
+        """The command that lets downtime count, if the chunk has a TTL and the state lacks that."""
 
         self._store = store
         self._patched = Patched(store, self.rows)
@@ -307,7 +310,7 @@ class Execution:
         run = keys[start:stop]
         if not all(run) and None in run:  # `all` is the faster test
             stop = keys.index(None, start)
-        if due_ms < NEVER:
+        if due_ms < NOTE_TTL_MS:
             stop = next(
                 (position for position in range(start + 1, stop) if times[position][1] >= due_ms),
                 stop,
@@ -619,6 +622,8 @@ class Execution:
             case Put(key, value, ttl_ms, lease, returns_previous):
                 if ttl_ms is not None:
                     lease = self._new_private_lease(ttl_ms)
+                    if self.sequel is None and self._get(FIRST_NOTE) is None:
+                        self.sequel = first_note(-lease)
                 stored = stored_key(key)
                 row = self._set(stored, value, lease)
                 if row is None or not returns_previous:

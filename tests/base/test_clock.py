@@ -54,6 +54,7 @@ async def test_restarts_neither_expire_early_nor_keep_for_ever(tmp_path: Path) -
     for life in range(10):
         clock = ManualClock()
         clock.advance(life * 1_000_000)
+        clock.set_wall(ManualClock().wall_ms() + life * 9900)
         async with node_on(tmp_path, clock=clock) as node:
             assert await node.read(b"key") == b"1", life
             clock.advance(9.9)

@@ -1,0 +1,190 @@
+"""Lets the time in which no node runs count for the keys with a TTL of their own.
+
+A key's deadline is in the log's elapsed time, which stands still meanwhile. What a command does is
+frozen, and hosts of 0.14.0 have to write the same snapshots, so no deadline can be moved. Instead,
+a starting node notes the downtime, and deletes each key that much earlier, by a logged command.
+
+The *notes* are granted leases without keys, so every release keeps them in its snapshots. Their ids
+and their TTLs of millions of years begin with fixed bits, and the remaining bits hold two numbers:
+
+    id      TTL
+    0       the number of the first private lease that counts downtime. Earlier ones were put by an
+            earlier release. The first put with a TTL is answered only after this note is committed.
+    N       the elapsed time that the log would have reached at this grant without the downtime. The
+            difference counts for the private leases up to the number N.
+
+`_state.py` describes private leases. Those of sessions count no downtime.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from itertools import accumulate, takewhile
+
+from dengine_sm._base.codec import decode
+from dengine_sm.kv._commands import (
+    Compare,
+    Delete,
+    GrantLease,
+    RevokeLease,
+    Transaction,
+    encode_command,
+)
+from dengine_sm.kv._state import (
+    ATTACHED,
+    DEADLINES,
+    LEASE,
+    State,
+    after,
+    lease_bytes,
+    revision_in,
+    user_key,
+)
+from dengine_sm.storage._rows import Rows
+
+NOTE_TTL_MS = 0x7D5E << 48
+"""The least TTL of a note. The API of etcd grants no lease that is nearly as long."""
+_FIRST_ID = 0x7D5E77 << 40
+FIRST_NOTE = LEASE + lease_bytes(_FIRST_ID)
+"""The row of the note that says which keys count downtime."""
+AFTER_NOTES = LEASE + lease_bytes(_FIRST_ID + (1 << 40))
+_LEAST_MS = 100
+"""A shorter downtime is not noted."""
+
+
+def first_note(number: int) -> bytes:
+    """Return the command that lets downtime count from the private lease with this number on."""
+    return encode_command(GrantLease(NOTE_TTL_MS + number, _FIRST_ID))
+
+
+def is_note(lease: int, ttl_ms: int) -> bool:
+    """Tell whether a lease is a note, and not a client's."""
+    return lease >> 40 == _FIRST_ID >> 40 and ttl_ms >> 48 == NOTE_TTL_MS >> 48
+
+
+class Notes:
+    """The notes of one state, from its rows between `FIRST_NOTE` and `AFTER_NOTES`."""
+
+    def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+        self.first = 0
+        """The number of the first private lease that counts downtime; 0 if none does."""
+        self.downtimes_ms: dict[int, int] = {}
+        """Each downtime, by the number of the last private lease before it, in rising order."""
+
+        for key, row in rows:
+            lease = int.from_bytes(key.removeprefix(LEASE), "big")
+            ttl_ms, deadline_ms = decode(row)
+            if not is_note(lease, ttl_ms):
+                continue
+
+            noted = ttl_ms - NOTE_TTL_MS
+            if lease == _FIRST_ID:
+                self.first = noted
+            else:
+                granted_ms = deadline_ms - ttl_ms
+                self.downtimes_ms[lease - _FIRST_ID] = max(0, noted - granted_ms)
+
+        self._lasts = [*self.downtimes_ms]
+        self._sums_ms = [*accumulate(reversed(self.downtimes_ms.values()), initial=0)][::-1]
+
+    @classmethod
+    def read(cls, rows: Rows) -> Notes:
+        """Find the notes of a state."""
+        return cls(rows.scan(FIRST_NOTE, AFTER_NOTES))
+
+    def downtime_ms(self, lease: int) -> int:
+        """Return the downtime that counts for a lease; the caller has to leave sessions out."""
+        if not 0 < self.first <= -lease:
+            return 0
+        return self._sums_ms[bisect_left(self._lasts, -lease)]
+
+
+class Downtime:
+    """Reads a key-value state for the node, which proposes the commands that these methods return.
+
+    Args:
+        view: opens a view of the state.
+    """
+
+    def __init__(self, view: Callable[[], AbstractContextManager[tuple[Rows, State]]]) -> None:
+        self._view = view
+
+    def note(self, measure: Callable[[int, int], int]) -> Callable[[int], list[bytes]] | None:
+        """Prepare the note of the downtime since the last entry; None if no key needs one.
+
+        `measure` gets the wall-clock and elapsed time of that entry, and returns the downtime. The
+        result makes the commands from the elapsed time at which they are proposed. They may be
+        repeated, also by another node that has started from the same state.
+        """
+        with self._view() as (rows, state):
+            notes = Notes.read(rows)
+            last = state.private_leases
+            if not _has_key(rows, notes.first, last):
+                return None
+            if (downtime_ms := measure(state.time_ms, state.elapsed_ms)) < _LEAST_MS:
+                return None
+
+        # If no key was put since the last downtime, the new note replaces that one's.
+        downtime_ms += notes.downtimes_ms.get(last, 0)
+        lease = _FIRST_ID + last
+
+        def commands(elapsed_ms: int) -> list[bytes]:
+            ttl_ms = NOTE_TTL_MS + min(elapsed_ms + downtime_ms, (1 << 48) - 1)
+            return [encode_command(RevokeLease(lease)), encode_command(GrantLease(ttl_ms, lease))]
+
+        return commands
+
+    def due_until(self, until_ms: int) -> list[tuple[int, int]] | None:
+        """List the private leases that a downtime makes due by an elapsed time, the earliest first.
+
+        Each item has the due time and the lease's id. The result is None if no downtime is noted.
+        """
+        with self._view() as (rows, _):
+            notes = Notes.read(rows)
+            if not notes.downtimes_ms:
+                return None
+
+            last_ms = until_ms + notes.downtime_ms(-notes.first)
+            due = []
+            for deadline_ms, owner in DEADLINES.scan(rows):
+                if deadline_ms > last_ms:
+                    break
+                lease = int.from_bytes(owner, "big", signed=True)
+                due_ms = deadline_ms - notes.downtime_ms(lease)
+                if due_ms < deadline_ms and due_ms <= until_ms:
+                    due.append((due_ms, lease))
+
+        return sorted(due)
+
+    def deletes(self, leases: Sequence[int]) -> list[bytes]:
+        """Return the commands that delete the keys of private leases, unless those change."""
+        commands = []
+        with self._view() as (rows, _):
+            for lease in leases:
+                attached = ATTACHED + lease_bytes(lease)
+                for attachment, _ in rows.scan(attached, after(attached)):
+                    stored = attachment.removeprefix(attached)
+                    key = user_key(stored)
+                    is_unchanged = Compare(key, "mod", "=", revision_in(rows.get(stored) or b""))
+                    commands.append(encode_command(Transaction((is_unchanged,), (Delete(key),))))
+
+        return commands
+
+    def revocations(self) -> list[bytes]:
+        """Return the commands that drop the notes of downtimes whose keys are all gone."""
+        with self._view() as (rows, _):
+            notes = Notes.read(rows)
+            lasts = takewhile(lambda n: not _has_key(rows, notes.first, n), notes.downtimes_ms)
+            return [encode_command(RevokeLease(_FIRST_ID + last)) for last in lasts]
+
+
+def _has_key(rows: Rows, first: int, last: int) -> bool:
+    """Tell whether any private lease with a number from `first` to `last` has a key."""
+    if not 0 < first <= last:
+        return False
+
+    # The ids are negative, so the last lease sorts first.
+    attachments = rows.scan(ATTACHED + lease_bytes(-last), after(ATTACHED + lease_bytes(-first)))
+    return next(attachments, None) is not None
