@@ -164,6 +164,7 @@ async def set_servers_clock(host):
     host.cluster.note(f"the clock of the log's servers jumps by {by_s:+.1f} s")
     host.cluster.servers.jump(by_s)
     host.cluster.jumps.append((now(), max(0, by_s)))
+    host.cluster.skews_s.append(host.cluster.servers.skew_s)
 
 
 # Of a host's process
@@ -197,6 +198,33 @@ async def kill_all(host):
 
 async def set_clock(host):
     host.set_clock(dice().uniform(-25, 25))
+    host.cluster.skews_s.append(host.skew_s)
+
+
+async def break_clock(host):
+    """Set a clock far off, for good or for a while. In one run, this hits only one host."""
+    cluster = host.cluster
+    host = cluster.wrong_host = cluster.wrong_host or host
+    wrong_s = dice().choice([-1, 1, 1]) * dice().choice([900, 3600, 86_400, 400 * 86_400])
+    host.set_clock(wrong_s)
+    if dice().random() < 0.3:
+        await dice().choice([restart, kill, kill_all])(host)
+    await asyncio.sleep(_a_while())
+
+    service = host.service
+    if service.is_ready and not service.is_stopping and host.skew_s == wrong_s:
+        host.check_node()
+        with suppress(NotRunningError, ConnectionError):
+            problem = await host.call(_clock_problem)
+            is_excused = host.skew_s != wrong_s or cluster.servers.full_s > 0
+            Promise.WRONG_CLOCK_SHOWN.check(problem or is_excused, f"nothing on {host.name}")
+
+    if dice().random() < 0.5:
+        host.set_clock(0)
+
+
+async def _clock_problem(node):
+    return node.status().clock_problem
 
 
 # Of clients and operators
@@ -289,6 +317,7 @@ def choose_faults(workload):
     """Return a few kinds of fault. With all kinds, no host would be healthy for long."""
     kinds = dice().sample(_OF_THE_LOG, dice().choice([0, 1, 1, 2, 3]))
     kinds += dice().sample(_OF_PROCESSES, dice().choice([0, 0, 1, 2]))
+    kinds += [break_clock] * (dice().random() < 0.35)
     return kinds + dice().sample(_OF_USERS + workload.strains, dice().choice([1, 2]))
 
 

@@ -6,6 +6,8 @@ from simulation.world import current
 
 CLOCKS_DIFFER_S = 0.15
 """How closely the nodes agree on the elapsed time, according to the guide on guarantees."""
+LATE_READING_S = 20
+"""The most by which a fault makes a host's reading of another clock late."""
 
 
 class Promise(Enum):
@@ -48,6 +50,9 @@ class Promise(Enum):
     OUTCOME_LAST = "a task's outcome commits after the commands that its attempt has sent"
     ONLY_CRASHES_COUNT = "a host that lives is not counted as crashed"
     QUARANTINE = "a task that kills its process is quarantined"
+
+    RIGHT_TIME = "one host's wrong clock dates no entry ahead"
+    WRONG_CLOCK_SHOWN = "a host with a wrong clock serves on, and says so in its status"
 
     LEASE_NOT_EARLY = "leases and TTLs never expire early"
     LEASE_ENDS = "leases and TTLs expire"

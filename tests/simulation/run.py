@@ -16,6 +16,7 @@ from dengine_sm.application import SchemaError
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import ProposalOutcomeUnknown, UpgradeRequiredError
+from dengine_sm.log._records import unpack_commands
 from dengine_sm.node._readiness import why_not_ready
 
 _FAULTY_S = 30
@@ -39,7 +40,18 @@ async def run_with_faults(workload_class, cluster):
     for host in cluster.hosts:
         if host.service.is_ready:
             host.check_node()
+    _check_times(cluster)
     await workload.damage()
+
+
+def _check_times(cluster):
+    """Check that no entry is dated ahead. Late requests make many seem to be dated back."""
+    servers = cluster.servers
+    for record in servers.records:
+        if record.kind == "log":
+            _, time_ms, _, _ = unpack_commands(record)
+            ahead_s = (time_ms - record.stored_ms) / 1000
+            Promise.RIGHT_TIME.check(ahead_s <= cluster.time_error_s, f"an entry {ahead_s} s ahead")
 
 
 def _choose_settings(cluster):

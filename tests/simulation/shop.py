@@ -331,6 +331,10 @@ class Shop(Workload):
             Promise.TIMER_ONCE.check_equal(dict.fromkeys(placed, 1), counts[what])
         for order in placed.keys() & times["release"]:
             Promise.TIMER_NOT_EARLY.check_wait(HOLD_S, placed[order][1], times["release"][order][0])
+        # The odd orders have `call_at`, which follows the wall clocks.
+        for order in (order for order in placed.keys() & times["remind"] if order % 2):
+            least_s = HOLD_S - self.cluster.time_error_s
+            Promise.TIMER_NOT_EARLY.check_wait(least_s, placed[order][1], times["remind"][order][0])
         Promise.PERIODIC_ONCE.check({*counts["period"].values()} == {1}, counts["period"])
         for draws in times["draw"].values():
             for pair in pairwise(draws):

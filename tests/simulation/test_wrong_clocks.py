@@ -1,0 +1,211 @@
+"""One host's wrong clock ends nothing early, and a key's TTL counts the downtime of a cluster."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from simulation import world
+from simulation.cluster import Host, scenario
+from simulation.keys import send
+from simulation.world import now
+
+from dengine_sm import Machine, Node, command, query
+from dengine_sm.config import HistorySection
+from dengine_sm.kv import GrantLease, Put
+
+pytestmark = pytest.mark.slow
+
+DAY_S = 86_400
+
+
+class Holds(Machine):
+    ended_s: list[float]
+
+    @command
+    def hold(self, seconds: int) -> float:
+        self.call_at(self.now + timedelta(seconds=seconds), Holds.release)
+        return now()
+
+    @command
+    def release(self) -> None:
+        self.ended_s.append(now())
+
+    @command
+    def error_s(self) -> float:
+        return self.now.timestamp() - world.EPOCH_S - now()
+
+    @query
+    def ended(self) -> list[float]:
+        return list(self.ended_s)
+
+
+async def join(cluster, skew_s=0, machine=Holds):
+    host = Host(cluster, "abcdefgh"[len(cluster.hosts)], machine)
+    cluster.hosts.append(host)
+    host.set_clock(skew_s)
+    await host.start()
+    return host
+
+
+async def errors_of(*hosts):
+    return [round(await host.execute("error_s")) for host in hosts]
+
+
+async def problem_of(host):
+    async def ask(node):
+        return node.status().clock_problem
+
+    return await host.call(ask)
+
+
+@pytest.mark.parametrize("skew_s", [DAY_S, -DAY_S, 90])
+@pytest.mark.parametrize("when", ["before its start", "while it runs"])
+@scenario
+async def test_a_wrong_clock_runs_no_timer_early_and_is_shown(cluster, skew_s, when):
+    right = await join(cluster)
+    first_s = await right.execute("hold", 20)
+    wrong = await join(cluster, skew_s if when == "before its start" else 0)
+    wrong.set_clock(skew_s)
+
+    second_s = await wrong.execute("hold", 20)
+    await asyncio.sleep(21)
+
+    assert pytest.approx([first_s + 20, second_s + 20], abs=0.1) == await right.query("ended")
+    assert ("ahead" if skew_s > 0 else "behind") in await problem_of(wrong)
+    assert await problem_of(right) == ""
+    assert "this host's clock is" in (await wrong.call(Node.describe_log))["warning"]
+    assert "the clock of simulated/" in (await right.call(Node.describe_log))["warning"]
+
+    wrong.set_clock(0)
+    await asyncio.sleep(2)
+    assert await problem_of(wrong) == ""
+    assert "warning" not in await right.call(Node.describe_log)
+
+
+@scenario
+async def test_a_skew_of_under_a_minute_stays(cluster):
+    await join(cluster)
+
+    assert await errors_of(await join(cluster, 50)) == [50]
+
+
+@scenario
+async def test_two_hosts_overrule_a_third_that_shares_the_servers_wrong_clock(cluster):
+    cluster.servers.skew_s = DAY_S
+    hosts = [await join(cluster), await join(cluster), await join(cluster, DAY_S)]
+
+    assert await errors_of(*hosts) == [0, 0, 0]
+
+
+@scenario
+async def test_clocks_behind_the_newest_entry_have_no_say(cluster):
+    await errors_of(await join(cluster))
+    await join(cluster, -DAY_S)
+    await join(cluster, -DAY_S)
+
+    assert await errors_of(*cluster.hosts) == [0, 0, 0]
+
+
+@scenario
+async def test_the_hosts_follow_when_all_clocks_are_set(cluster):
+    hosts = await cluster.start(Holds, 2)
+
+    cluster.servers.jump(DAY_S)
+    for host in hosts:
+        host.set_clock(DAY_S)
+    await asyncio.sleep(2)
+
+    assert await errors_of(*hosts) == [DAY_S, DAY_S]
+
+
+@scenario
+async def test_the_clocks_of_hosts_that_are_gone_do_not_count(cluster):
+    right = await join(cluster)
+    wrong = [await join(cluster, DAY_S) for _ in range(3)]
+    await asyncio.sleep(2)
+    assert await problem_of(right)
+
+    for host in wrong:
+        host.kill()
+    await asyncio.sleep(5)
+
+    assert await problem_of(right) == ""
+
+
+@scenario
+async def test_a_question_that_is_read_late_is_no_slow_clock(cluster):
+    paused = await join(cluster)
+    with paused.paused():
+        await cluster.start(Holds, 2)
+        await asyncio.sleep(100)
+    await asyncio.sleep(3)
+
+    assert await problem_of(paused) == ""
+    assert "warning" not in await paused.call(Node.describe_log)
+
+
+@scenario
+async def test_an_idle_cluster_appends_nothing_for_its_clocks(cluster):
+    await cluster.start("file", 3)
+    await asyncio.sleep(2)
+    count = len(cluster.servers.records)
+
+    await asyncio.sleep(70)
+
+    assert count == len(cluster.servers.records)
+
+
+@scenario
+async def test_a_wrong_clock_deletes_no_retained_history(cluster):
+    cluster.history = HistorySection(max_age_s=3600)
+    wrong = await join(cluster, DAY_S, "file")
+
+    for _ in range(5):
+        await send(wrong, Put(b"key", b""))
+        await wrong.call(Node.take_snapshot)
+        await asyncio.sleep(1)
+
+    assert cluster.servers.trimmed == 0
+
+
+async def keys_of(host):
+    return [key for key, _ in (await host.call(Node.scan)).entries]
+
+
+@pytest.mark.parametrize("skew_s", [0, 25, DAY_S, -DAY_S])
+@scenario
+async def test_hosts_that_start_together_count_a_downtime_once(cluster, skew_s):
+    first, second = hosts = await cluster.start("file", 2)
+    await send(first, GrantLease(10_000, 7))
+    await send(first, Put(b"leased", b"", lease=7))
+    await send(first, Put(b"brief", b"", 10_000))
+    await send(first, Put(b"long", b"", 35_000))
+    put_s = now()
+    await first.call(Node.take_snapshot)
+    for host in hosts:
+        host.kill()
+        host.wipe()
+    await asyncio.sleep(20)
+
+    second.set_clock(skew_s)
+    await asyncio.gather(first.start(), second.start())
+    assert [await keys_of(host) for host in hosts] == [[b"leased", b"long"]] * 2
+
+    first.kill()
+    await asyncio.sleep(put_s + 34.8 - now())
+    assert await keys_of(second) == [b"long"]
+    await asyncio.sleep(0.6)
+    assert await keys_of(second) == []
+
+
+@scenario
+async def test_a_skew_is_no_downtime(cluster):
+    first = await join(cluster, machine="file")
+    await send(first, Put(b"key", b"", 10_000))
+    first.kill()
+    await asyncio.sleep(4)
+
+    second = await join(cluster, 50, "file")
+    await asyncio.sleep(5.5)
+
+    assert await keys_of(second) == [b"key"]
