@@ -33,9 +33,9 @@ from dengine_sm._base.password_masking import HIDDEN, masked
 from dengine_sm._loader.source import MachineSource
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.node._commands.downtime import count_downtime
 from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Role
+from dengine_sm.node._start.downtime import count_downtime
 
 TEMPORARY_NAME = "visitor"
 """The name of a temporary node's directory, which also becomes a part of the node's name."""
