@@ -3,8 +3,10 @@
 History is usually deleted after a new snapshot. A full store has no room for a snapshot, and may
 not even accept a lower retention or a shorter manifest. So this module deletes first, and needs no
 write. It keeps the retained history, the two newest published snapshots, and the log after the
-older of the two. The one exception is a store whose records have reached `max_bytes`; see
-`StoreFullError.is_of_records`. A *retention* is the limit on the age and the size of the history.
+older of the two. Only a log without a retention gives up more, if its records have reached
+`max_bytes`; see `StoreFullError.is_of_records`.
+
+A *retention* is the limit on the age and the size of the history.
 """
 
 from __future__ import annotations
@@ -207,8 +209,7 @@ class StoreSpace:
 
         Args:
             refusal: the store's error, if a write has just failed because the store is full.
-            is_upload: whether that write was for publishing a snapshot. Retained history is never
-                deleted to make room for a snapshot.
+            is_upload: whether that write was for publishing a snapshot.
         """
         is_for_record = refusal is not None and refusal.is_of_records and not is_upload
         self._is_refused |= refusal is not None
@@ -216,42 +217,40 @@ class StoreSpace:
         async with self._freeing:
             if self._freed_to == freed_to:  # else another call has just made room
                 with suppress(PurgedError):  # another node has just deleted those records
-                    await self._free(refusal if is_for_record else None)
+                    await self._free(is_for_record)
         return self._freed_to > freed_to
 
-    async def _free(self, of_record: StoreFullError | None) -> None:
+    async def _free(self, is_for_record: bool) -> None:
         """Do the work of `free`, under its lock.
 
-        `of_record` is the store's refusal of a record because the records have reached `max_bytes`,
-        or None. Only after such a refusal may retained history be deleted.
+        `is_for_record` says that the store has refused a record because of its `max_bytes`.
         """
         if not (published := await self._client.manifest.published()):
-            self._stuck_at = [] if of_record else None
+            self._stuck_at = [] if is_for_record else None
             return
 
         newest = published[0]
         if self.is_opening and not self._is_own(newest.metadata.format):
             return
 
-        may_drop = would_snapshot_help = of_record is not None and not of_record.keeps_history
-        if (wanted := await self._wanted(newest)) is not None:
-            count_of = partial(published_count, *wanted[:3])
-            times_ms = [snapshot.position.time_ms for snapshot in published]
-            count = count_of(times_ms)
-            if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
-                await self._keep_only(published[:count])
-                if count < len(published):
-                    text = "%s: the history before position %d is not retained, and was deleted"
-                    logger.info(text, self._client.store.name, published[count - 1].position.index)
-                return
+        if (wanted := await self._wanted(newest)) is None:
+            return
 
-            may_drop |= wanted.limits == HistorySection() and not wanted.is_purge
-            would_snapshot_help |= count_of([time.time_ns() // 10**6, *times_ms]) == LEAST
+        count_of = partial(published_count, *wanted[:3])
+        times_ms = [snapshot.position.time_ms for snapshot in published]
+        count = count_of(times_ms)
+        if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
+            await self._keep_only(published[:count])
+            if count < len(published):
+                text = "%s: the history before position %d is not retained, and was deleted"
+                logger.info(text, self._client.store.name, published[count - 1].position.index)
+            return
 
-        if of_record and may_drop and newest.position.sequence > self._freed_to:
-            is_retained = wanted is None or wanted.limits != HistorySection()
-            await self._drop_oldest(published, is_retained=is_retained)
-        elif of_record and would_snapshot_help:
+        may_drop = wanted.limits == HistorySection() and not wanted.is_purge
+        would_snapshot_help = count_of([time.time_ns() // 10**6, *times_ms]) == LEAST
+        if is_for_record and may_drop and newest.position.sequence > self._freed_to:
+            await self._drop_oldest(published)
+        elif is_for_record and would_snapshot_help:
             self._follower.published = published
             self._stuck_at = [newest]
 
@@ -261,11 +260,11 @@ class StoreSpace:
         self._may_list_deleted = True
         self._freed_to = kept[-1].position.sequence
 
-    async def _drop_oldest(self, published: list[Published], *, is_retained: bool) -> None:
-        """Make room in a full store by deleting its oldest records, even retained ones.
+    async def _drop_oldest(self, published: list[Published]) -> None:
+        """Make room in a full store without a retention by deleting its oldest records.
 
         Each call deletes the records before one more published snapshot, which may even be the
-        newest snapshot. With `is_retained`, the loss of history is logged as a warning.
+        newest snapshot.
         """
         kept = [snapshot for snapshot in published if snapshot.position.sequence > self._freed_to]
         oldest = kept[-1]
@@ -276,16 +275,6 @@ class StoreSpace:
             # the store may have no room even for the snapshot mark that a new snapshot needs.
             await self._client.manifest.trim_log(oldest)
             self._freed_to = oldest.position.sequence
-
-        # Warn only if history was really lost. That is so if a listed snapshot is gone, or if the
-        # oldest snapshot is the log's first, because only then were there still records before it.
-        if is_retained and (kept != published or oldest.metadata.last_included == oldest.origin):
-            logger.warning(
-                "%s is full, so the retained history before position %d was dropped to make room "
-                "for commands. To keep more, raise the log's max_bytes",
-                self._client.store.name,
-                oldest.position.index,
-            )
 
     async def _wanted(self, newest: Published) -> Wanted | None:
         """Return how much history to keep when room is made in the store.
@@ -363,14 +352,7 @@ def _warning(space: Space | None) -> str:
     if space is None or _ratio(space) < _WARNING_RATIO:
         return ""
 
-    outcome = f"refuses commands. Raise that limit. {REMEDY}"
-    if space.drops_history:
-        outcome = (
-            "drops its oldest history, even if that is retained. Raise that limit, or restart the "
-            "service with a lower max_bytes in its history setting"
-        )
-
     return (
         f"the store is {_ratio(space):.0%} full, with {space.used_bytes} of {space.limit_bytes} "
-        f"bytes ({space.setting}), and a full one {outcome}"
+        f"bytes ({space.setting}), and a full one refuses commands. Raise that limit. {REMEDY}"
     )

@@ -70,12 +70,10 @@ class StoreFullError(CommitLogError):
     is_of_records = True
     """Whether the records have reached `max_bytes`, so that `trim` makes room at once.
 
-    For a refused record, the log then drops the oldest history, even if it is retained, and at
-    most up to the newest snapshot. A subclass for another limit sets this to False; the log then
-    deletes only what is not retained.
+    For a refused record, a log without a retention then drops its oldest records, at most up to the
+    newest snapshot. A subclass for another limit sets this to False; the log then keeps its two
+    newest snapshots. Retained history is kept in either case.
     """
-    keeps_history = False
-    """Whether a log with a retention refuses commands instead, also at `max_bytes`."""
 
 
 class MissingLogError(CommitLogError):
@@ -141,8 +139,8 @@ class LogStore(Protocol):
     limit for later reads, so that a slow link still gets through.
 
     For a full disk or quota, raise a `StoreFullError` whose `is_of_records` is false, or the log
-    drops retained history. `connect` does not retry an error with `is_lasting=True`. If `tail`
-    writes, add `SupportsPeek`, so that `verify --replay` only reads.
+    may give up its older snapshot. `connect` does not retry an error with `is_lasting=True`. If
+    `tail` writes, add `SupportsPeek`, so that `verify --replay` only reads.
     """
 
     @property
@@ -305,8 +303,6 @@ class Space(NamedTuple):
     limit_bytes: int
     setting: str
     """Names the limit for the operator, such as `max_bytes of the stream 'orders'`."""
-    drops_history: bool = False
-    """For the warning: whether this limit drops retained history; see `StoreFullError`."""
 
 
 class SupportsSpace(Protocol):

@@ -111,11 +111,6 @@ def nats(request, path, stream=LIMIT // 4, account="1GB", server="2GB"):
         one.kill()
 
 
-def nats_keeping(request, path):
-    for url, reclaim in nats(request, path):
-        yield f"{url}&keep_history=true", reclaim
-
-
 def nats_account(request, path):
     yield from nats(request, path, LIMIT * 7 // 8, account=LIMIT)
 
@@ -203,8 +198,9 @@ USUAL = [
     (etcd, Album, "purge"),
     (etcd, "keys", "purge"),
     (postgres, "keys", "lower"),
+    (nats, "keys", "lower"),
 ]
-STORES = etcd, postgres, nats_keeping, nats_account, nats_server
+STORES = etcd, postgres, nats, nats_account, nats_server
 
 
 @pytest.mark.parametrize(
@@ -265,21 +261,7 @@ async def test_a_full_store_keeps_its_history_until_that_is_given_up(
         await until_async(lambda: freed.node.status().first_index > first_index)
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(("store", "machine"), [(nats, Album), (nats, Frame)], indirect=["store"])
-async def test_a_full_stream_drops_its_oldest_history_by_default(serving, caplog):
-    async with serving(MONTH) as full:
-        for _ in range(20):
-            await full.put(os.urandom(VALUE_BYTES))
-            await full.run(full.node.take_snapshot())
-        await until_async(lambda: "a full one drops its oldest history" in caplog.text)
-
-        assert "was dropped" in caplog.text
-        space = await full.run(core_of(full.node).log.store.measure_space())
-        assert space.used_bytes > 0.7 * space.limit_bytes
-
-
-@pytest.mark.parametrize(("store", "machine"), [(nats_keeping, Album)], indirect=["store"])
+@pytest.mark.parametrize(("store", "machine"), [(nats, Album)], indirect=["store"])
 async def test_a_lower_retention_frees_a_stream_that_has_filled_before_its_first_snapshot(
     serving, monkeypatch
 ):

@@ -27,10 +27,6 @@ ALL = [5, 4, 3, 2, 1]
 repeat = partial(pytest.param, marks=pytest.mark.exhaustive)
 
 
-class KeepingError(StoreFullError):
-    keeps_history = True
-
-
 class Limited(VirtualStore):
     """A third party's store, which refuses all writes at 100 %."""
 
@@ -38,7 +34,7 @@ class Limited(VirtualStore):
 
     def __getattribute__(self, name):
         async def refuse(*_):
-            raise KeepingError("no room")
+            raise StoreFullError("no room")
 
         is_write = name in ("append", "write_blob", "swap_manifest", "announce")
         return refuse if is_write and self.percent >= 100 else super().__getattribute__(name)
@@ -99,24 +95,16 @@ async def test_a_node_warns_once_and_never_drops_retained_history(start, caplog)
     assert (await whole(node), caplog.text.count("% full")) == (ALL, 1)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("fitting", "lags"), [(3, True), repeat(4, False), repeat(1, False)])
-async def test_full_records_drop_no_more_of_the_oldest_history_than_needed(
-    start, caplog, fitting, lags
-):
-    async def append(*arguments):
-        if len(await whole(node)) > fitting:
-            raise StoreFullError("no room")
-        return await Limited.append(log.store, *arguments)
+async def test_a_node_that_lags_drops_no_records(start):
+    await with_snapshots(await start("a", history=MONTH))
+    node = await start("b")
+    core_of(node).log._follower.has_caught_up = False
+    Limited.percent = 100
 
-    node = await with_snapshots(await start("a", history=MONTH))
-    log = core_of(node).log
-    log.store.append, log._follower.has_caught_up = append, not lags
+    with pytest.raises(CommitLogError, match="no room"):
+        await node.propose(b"add 1")
 
-    await node.propose(b"add 1")
-
-    assert (await whole(node), await node.query_bytes(b"total")) == (ALL[:fitting], b"6")
-    assert f"is full, so the retained history before position {ALL[fitting - 1]} " in caplog.text
+    assert await whole(node) == ALL
 
 
 @pytest.mark.parametrize("history", [MONTH, repeat(HistorySection())])

@@ -40,6 +40,7 @@ from dengine_sm.log.store import (
     Place,
     Record,
     Space,
+    StoreFullError,
     StoreUnavailableError,
 )
 from dengine_sm_nats._failed_uploads import FailedUploads
@@ -217,7 +218,7 @@ class NatsStore:
         if self._room_bytes + reserve_bytes <= 0:
             await self._info()
             if self._room_bytes + reserve_bytes <= 0:
-                raise self.servers.full_error(
+                raise StoreFullError(
                     f"{self.name} is full, with {self.max_bytes} bytes; unless the next snapshot "
                     "makes room, raise its max_bytes"
                 )
@@ -495,7 +496,6 @@ class NatsStore:
             )
             for stream in streams
         ]
-        spaces[0] = spaces[0]._replace(drops_history=not self._options.keep_history)
         with suppress(*FAILURES):  # the user may lack the permission
             account = json.loads((await self.servers.client.request("$JS.API.INFO", b"", 1)).data)
             tier = account.get("tiers", {}).get(f"R{self._options.replicas}", account)

@@ -473,12 +473,6 @@ class Servers:
         )
         return sequence
 
-    def full_error(self, text: str) -> StoreFullError:
-        """Return the error for a stream of records that has reached its `max_bytes`."""
-        error = StoreFullError(text)
-        error.keeps_history = self._options.keep_history
-        return error
-
     async def publish(
         self, subject: str, data: bytes, *, after: int | None = None, key: int | None = None
     ) -> tuple[int, bool]:
@@ -514,7 +508,7 @@ class Servers:
                 text = f"the servers refused a message on {subject!r}: {exc.description}"
                 is_record = subject.startswith(f"{self._options.stream}.")
                 if "maximum bytes exceeded" in text:
-                    kind = self.full_error if is_record else _NoStorageError
+                    kind = StoreFullError if is_record else _NoStorageError
                     raise kind(f"{text}, so the stream is full; raise its max_bytes") from exc
 
                 if exc.err_code in (*_ACCOUNT_FULL, _SERVER_FULL):
