@@ -264,30 +264,33 @@ class SnapshotStore:
     ) -> int:
         """Keep the newest `count` undamaged snapshots, and delete the older snapshots.
 
-        If `also` is older than those, only the snapshots before `also` are deleted. With
-        `trusts_verified`, a snapshot that this store has verified before is not read again.
+        If `also` is older than those, only the snapshots before `also` are deleted. If it
+        is damaged, its newest undamaged predecessor takes its place. With `trusts_verified`, a
+        snapshot that this store has verified before is not read again.
 
         Returns:
             The last log index of the oldest snapshot that is kept. If there are fewer than `count`
-            undamaged snapshots, nothing is deleted and the result is 0.
+            undamaged snapshots, or none can take the place of `also`, nothing is deleted and the
+            result is 0.
         """
-        for place, snapshot in enumerate(self.list()):
+        listed = self.list()
+        for place, snapshot in enumerate(listed):
             # The newest snapshot has just been verified, so it is read only if it has changed. But
             # the oldest one to keep is read even if it is also the newest, because a rebuild falls
             # back on it once the log before it is purged.
             skip = Skip.IF_UNCHANGED if place == 0 and count > 1 else Skip.NEVER
-            try:
-                self.verify(snapshot, Skip.IF_VERIFIED if trusts_verified else skip)
+            if self._is_sound(snapshot, Skip.IF_VERIFIED if trusts_verified else skip):
                 count -= 1
-            except SnapshotError as exc:
-                logger.warning("this snapshot is not used: %s", exc)
             if not count:
                 break
         else:
             return 0
 
         if also is not None and also.directory < snapshot.directory:
-            snapshot = also
+            candidates = (older for older in listed if older.directory <= also.directory)
+            if (oldest := next(filter(self._is_sound, candidates), None)) is None:
+                return 0
+            snapshot = oldest
 
         with storage_errors(self.directory, "delete old snapshots"):
             for path in self.paths():
@@ -295,6 +298,14 @@ class SnapshotStore:
                     self.remove(path)
 
         return snapshot.metadata.last_included.index
+
+    def _is_sound(self, snapshot: PublishedSnapshot, skip: Skip = Skip.NEVER) -> bool:
+        try:
+            self.verify(snapshot, skip)
+        except SnapshotError as exc:
+            logger.warning("this snapshot is not used: %s", exc)
+            return False
+        return True
 
     def remove(self, path: Path) -> None:
         """Delete a snapshot atomically, so that a crash never leaves a partial snapshot."""
