@@ -4,19 +4,16 @@ A clean stop writes the *seal*: the file `SEAL`, with the size and CRC-32 of eve
 the seal matches, the files are as the engine left them, and comparing it takes a fraction of the
 time of reading all rows.
 
-A node that has accepted the files keeps the empty file `SEAL.open` locked. A kill leaves that file
-behind, and then only the engine can tell whether its files are as it left them.
+A node that has accepted the files keeps the empty file `SEAL.open` locked, for shared readers.
 
-For a state of 16 MiB or more, a start compares the seal; after a kill, the engine `sqlite`
-instead compares its file's inode and times with those at its last checkpoint. If they match, the
-node serves at once. A background check, the *scrub*, then counts all rows and looks up every key,
-and on `sqlite` it also checks every page. No snapshot is published until the scrub has passed, and
-each snapshot counts all rows.
+For a state of 16 MiB or more, a start compares the seal. If it matches, the node serves at once. A
+background check, the *scrub*, then counts all rows and looks up every key, and on `sqlite` it also
+checks every page. No snapshot is published until the scrub has passed, and each snapshot counts all
+rows.
 
-Any other start makes all these checks before the state is used. That includes `sqlite` if it was
-killed during a checkpoint, an engine without `is_as_written` and `check_pages`, and `lmdb` after a
-kill: LMDB can crash on a damaged page, and its verifier cannot run beside writes. Long checks log
-their progress every 5 s.
+Any other start makes all these checks before the state is used. That includes each start after a
+kill, because a command that has read an outdated page would put a wrong value into the log.
+Long checks log their progress every 5 s.
 """
 
 from __future__ import annotations
@@ -222,11 +219,9 @@ def mark_open(directory: Path) -> FileIO | None:
 def may_check_later(directory: Path, engine: Engine) -> bool:
     """Tell whether a start may leave the check of all rows to a background thread.
 
-    It may if the state's files are large, and unchanged since a clean stop or a kill of the node.
+    It may if the state's files are large, and unchanged since a clean stop of the node.
     """
     try:
-        if (directory / _OPEN).exists() and _is_as_written(engine):
-            return _are_large(_files(directory, engine))
         return (directory / _SEAL).read_bytes() == _fingerprint(_files(directory, engine))
     except OSError:
         return False
@@ -235,8 +230,8 @@ def may_check_later(directory: Path, engine: Engine) -> bool:
 def may_read_unchecked(directory: Path, engine: Engine) -> bool:
     """Tell whether a shared reader may use a state's files without checking all rows itself.
 
-    It may if a running node has accepted the files, or if they are unchanged since a node left
-    them. It always may if the engine has its own checksums, or does not support sealing.
+    It may if a running node has accepted the files, or if they are unchanged since a node has
+    stopped. It always may if the engine has its own checksums, or does not support sealing.
     """
     if engine.has_checksums or offered(engine, SupportsSealing) is None:
         # No seal is ever written for this engine. The reader relies on the guarantee SHARE-1, and

@@ -17,7 +17,7 @@ from support.polling import until, until_async
 from dengine_sm.errors import DEngineError
 from dengine_sm.node._state import machine_manager as _machine_manager
 from dengine_sm.storage import _store
-from dengine_sm.storage._seal_and_scrub import SealAndScrub, may_check_later
+from dengine_sm.storage._seal_and_scrub import SealAndScrub, may_check_later, seal
 
 sqlite = pytest.importorskip("dengine_sm_sqlite")
 pytestmark = pytest.mark.slow
@@ -137,8 +137,16 @@ def as_by_the_disk(damage, data: Path) -> None:
     sqlite.SQLiteEngine(data / "state-1")._stamp.accept(-1)
 
 
+async def behind_a_seal(damage, data: Path) -> None:
+    """Stop cleanly, and do damage that appears only after a start has compared the seal."""
+    async with node_on(data, "sqlite"):
+        pass
+    as_by_the_disk(damage, data)
+    seal(data / "state-1", sqlite.SQLiteEngine(data / "state-1"))
+
+
 @pytest.mark.parametrize(
-    ("backend", "checks_first"), [("sqlite", False), ("rocksdb", False), ("lmdb", True)]
+    ("backend", "checks_first"), [("sqlite", True), ("rocksdb", False), ("lmdb", True)]
 )
 async def test_which_engines_read_all_rows_before_they_serve(
     data, backend, checks_first, scrub_may_begin, monkeypatch, caplog
@@ -154,9 +162,7 @@ async def test_which_engines_read_all_rows_before_they_serve(
     pages.clear()  # loading the backend has tried its engine
     async with node:
         assert await node.read(b"key-9999") == b"last value"
-        assert (len(rows) >= len(KEYS) if checks_first else len(rows) < 10) and not pages
-        scrub_may_begin.set()
-        await node.take_snapshot()
+        assert len(rows) >= len(KEYS) if checks_first else len(rows) < 10
         assert len(pages) == (backend == "sqlite")
         await require_all_values(node)
     assert "rebuilding" not in caplog.text
@@ -175,6 +181,17 @@ async def test_a_changed_file_is_checked_first(data, backend, damage, scrub_may_
         await require_all_values(node)
 
 
+@pytest.mark.parametrize("damage", [roll_a_page_back, lose_a_row])
+async def test_damage_without_a_trace_is_found_before_the_first_read_after_a_kill(
+    data, damage, scrub_may_begin, caplog
+):
+    as_by_the_disk(damage, data)
+
+    async with node_on(data, "sqlite") as node:
+        assert "rebuilding the state: it does not open" in caplog.text
+        await require_all_values(node)
+
+
 async def test_new_permissions_cost_a_check_but_no_rebuild(data, caplog):
     (data / "state-1" / "state.sqlite").chmod(0o600)
 
@@ -186,7 +203,7 @@ async def test_new_permissions_cost_a_check_but_no_rebuild(data, caplog):
 
 @pytest.mark.parametrize("damage", [flip_a_value, lose_a_row])
 async def test_a_read_finds_damage_before_the_scrub(data, damage, scrub_may_begin, caplog):
-    as_by_the_disk(damage, data)
+    await behind_a_seal(damage, data)
 
     async with node_on(data, "sqlite") as node:
         assert "rebuilding" not in caplog.text
@@ -196,7 +213,7 @@ async def test_a_read_finds_damage_before_the_scrub(data, damage, scrub_may_begi
 
 @pytest.mark.parametrize("damage", [flip_a_value, lose_a_row, miscount_free_pages])
 async def test_an_idle_node_repairs_what_the_scrub_finds(data, damage, scrub_may_begin):
-    as_by_the_disk(damage, data)
+    await behind_a_seal(damage, data)
 
     async with node_on(data, "sqlite") as node:
         scrub_may_begin.set()
@@ -205,7 +222,7 @@ async def test_an_idle_node_repairs_what_the_scrub_finds(data, damage, scrub_may
 
 
 async def test_no_snapshot_precedes_the_end_of_the_check(data, scrub_may_begin, monkeypatch):
-    as_by_the_disk(miscount_free_pages, data)
+    await behind_a_seal(miscount_free_pages, data)
     waits = property(lambda checks: scrub_may_begin.set() or checks._scrubbing.is_alive())
     monkeypatch.setattr(SealAndScrub, "is_scrubbing", waits)
 
@@ -218,7 +235,7 @@ async def test_no_snapshot_precedes_the_end_of_the_check(data, scrub_may_begin, 
 
 
 async def test_a_kill_during_a_repair_leads_to_a_check_first(data, scrub_may_begin, monkeypatch):
-    as_by_the_disk(lose_a_row, data)
+    await behind_a_seal(lose_a_row, data)
     state, seen, begin = data / "state-1", [], _machine_manager.begin_state
 
     def note(*args, **options):
@@ -227,13 +244,13 @@ async def test_a_kill_during_a_repair_leads_to_a_check_first(data, scrub_may_beg
 
     monkeypatch.setattr(_machine_manager, "begin_state", note)
     async with node_on(data, "sqlite") as node:
-        assert may_check_later(state, sqlite.SQLiteEngine(state))
         await node.read(b"key-0700")
 
     assert seen == [False]
 
 
 async def test_a_stop_during_the_check_is_no_damage(data, monkeypatch, caplog):
+    await behind_a_seal(lambda file: None, data)
     began, check = threading.Event(), sqlite.SQLiteEngine.check_pages
 
     def slowly(engine, is_closing):
