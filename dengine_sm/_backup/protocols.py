@@ -65,6 +65,9 @@ class ShippedNode(Protocol):
     def settings(self) -> dict[str, Any]:
         """Return the settings that a node needs when it restores itself from this backup."""
 
+    def inherit_settings(self, settings: dict[str, Any]) -> None:
+        """Keep the retention of the backup's previous writer, unless this node has its own."""
+
     def kept_count(self, starts: Iterable[tuple[float, int]], *, is_extra: bool = False) -> int:
         """Return how many snapshots the backup retains.
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -37,6 +38,7 @@ from dengine_sm._base.option_names import NotedOptions, options_from
 from dengine_sm._base.points_in_time import shown
 from dengine_sm._locations.parsing import no_backup
 from dengine_sm.backup import BackupTarget, ObjectMissingError
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotCorruptionError, StorageError
@@ -235,15 +237,11 @@ class InContinuousBackup:
 
     def settings_of(self, number: int) -> dict[str, Any] | None:
         """Return the settings in a branch's newest backup mark; None if it has no readable one."""
-        ends = self._listings[number].ends
+        return _settings_in(self._target, number, self._listings[number].ends)
 
-        # A live writer may have replaced the backup mark that was listed.
-        for _ in range(3 if ends else 0):
-            with suppress(*LOST):
-                return layout.read_mark(self._target, number, ends[-1]).settings
-            listings = layout.list_branches(self._target, f"ends/{number:08}/")
-            ends = listings[number].ends if listings else ends
-        return None
+    def retention(self) -> HistorySection:
+        """Return the retention of the node that has last written this history."""
+        return retention_of(self._settings_at(sys.maxsize))
 
     def options_at(self, index: int) -> NotedOptions:
         """Return the latest note of the branch that has a log index; none if it is damaged."""
@@ -548,3 +546,26 @@ def _unpack(archive: ByteStream, directory: Path) -> PublishedSnapshot:
     metadata = describe(written).metadata
     check_known(metadata.format)
     return store.publish(written, metadata)
+
+
+def last_settings(target: BackupTarget) -> dict[str, Any]:
+    """Return the settings in a backup's newest readable backup mark; empty if it has none."""
+    for number, listing in reversed(layout.list_branches(target, "ends/").items()):
+        if (settings := _settings_in(target, number, listing.ends)) is not None:
+            return settings
+    return {}
+
+
+def retention_of(settings: dict[str, Any]) -> HistorySection:
+    """Return the retention in the settings of a backup mark."""
+    return HistorySection(*settings.get("history", ()))
+
+
+def _settings_in(target: BackupTarget, number: int, ends: list[int]) -> dict[str, Any] | None:
+    # A live writer may have replaced the backup mark that was listed.
+    for _ in range(3 if ends else 0):
+        with suppress(*LOST):
+            return layout.read_mark(target, number, ends[-1]).settings
+        listings = layout.list_branches(target, f"ends/{number:08}/")
+        ends = listings[number].ends if listings else ends
+    return None

@@ -28,6 +28,7 @@ from dengine_sm._backup.layout import Branch
 from dengine_sm._backup.ownership import Note, write_note
 from dengine_sm._backup.protocols import BackupClock, Gate, ShippedNode
 from dengine_sm._backup.ranges import KnownRanges
+from dengine_sm._backup.reader import last_settings
 from dengine_sm._backup.retries import BRIEF_S, RetryingTarget
 from dengine_sm._backup.takeover import handover_s, saving_s
 from dengine_sm._backup.writer import BranchWriter, OtherWriterError, Source
@@ -394,6 +395,9 @@ class Rounds:
         ).result(saving_s(self._interval_s))
 
     def _reopen(self) -> BranchWriter:
+        if self.note.may_take_over:  # this comes before any expiry by this node
+            self._node.inherit_settings(last_settings(self.target))
+
         log_dir = self._node.data_dir / "log"
         last = self._node.log.last_log_id.index
         source = Source(log_dir, self.note, self.format, last, self._new_start, self._node.settings)

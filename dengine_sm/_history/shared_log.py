@@ -18,7 +18,7 @@ from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.signatures import offered
 from dengine_sm._history.source import NoHistoryError
 from dengine_sm._locations.log_urls import is_cache
-from dengine_sm.config import NodeConfig
+from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, CorruptionError, SnapshotError
@@ -323,6 +323,17 @@ class OnServers:
                 decoder.read(records)
 
         return reduce(or_, notes.of_commands(0, NotedOptions()), notes.standing.options)
+
+    def retention(self) -> HistorySection:
+        """Return the retention that the log stores, as far as the log is readable."""
+        if not self._positions:
+            return HistorySection()
+
+        decoder = self._decoder(max(self._positions))  # the record is repeated after each snapshot
+        with suppress(PurgedError, CorruptionError):
+            for records in self._records(decoder.position.sequence):
+                decoder.read(records)
+        return HistorySection(*decoder.retention[1:])
 
     def follow(self, start: LogId) -> Iterator[EntryBlock | None]:
         """Yield the entries after the log id `start` for ever, and None whenever it has caught up.

@@ -9,10 +9,24 @@ import math
 import time
 from collections.abc import Iterable
 
-from dengine_sm.config import HistorySection
+import attrs
+
+from dengine_sm._base.defaults import ONE_LIMIT
+from dengine_sm.config import HistorySection, NodeConfig
 
 LEAST = 2
 """The least number of snapshots that are kept, so that one damaged snapshot loses nothing."""
+
+
+def history_in(config: NodeConfig) -> HistorySection | None:
+    """Return the retention that a configuration asks for, if any.
+
+    A `[history]` section with both `max_age_s = 0` and `max_bytes = 0` asks for none.
+    `dengine-sm config show` writes those defaults into every file, and they must not delete stored
+    history.
+    """
+    history = config.history
+    return history if any(attrs.astuple(history)) or history.max_age_s is ONE_LIMIT else None
 
 
 def covering(*retentions: HistorySection) -> HistorySection:

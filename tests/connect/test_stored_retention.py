@@ -8,6 +8,7 @@ from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import resolve
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError
+from dengine_sm.log._stored_retention import StoredRetention
 
 MINUTE = HistorySection(max_age_s=60)
 HOUR = HistorySection(max_age_s=3600)
@@ -20,13 +21,13 @@ def directory(tmp_path):
 
 def test_a_retention_is_stored_in_a_private_folder(directory):
     assert directory.stored_history() == HistorySection()
-    assert not directory.has_stored_history()
+    assert not StoredRetention(directory.path).exists()
 
     directory.store_history(HOUR)
     directory.store_history(MINUTE)
 
     assert directory.stored_history() == MINUTE
-    assert directory.has_stored_history()
+    assert StoredRetention(directory.path).exists()
     assert directory.socket.parent.stat().st_mode & 0o777 == 0o700
 
 
@@ -47,7 +48,7 @@ def test_a_failed_write_is_reported_unless_the_retention_is_stored_anyway(
         raise StorageError("the disk is full")
 
     directory.store_history(MINUTE)
-    monkeypatch.setattr("dengine_sm._connect.target.write_file", fail)
+    monkeypatch.setattr("dengine_sm.log._stored_retention.write_file", fail)
 
     directory.store_history(wanted)
 

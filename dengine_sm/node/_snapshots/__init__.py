@@ -8,4 +8,5 @@ trial_install.py  tests that a custom machine can load the snapshot that it has 
 turns.py          lets the hosts of a custom machine take snapshots one at a time
 newest.py         remembers the newest snapshot in the data directory
 retention.py      deletes the snapshots and log entries that are no longer retained
+shared_retention.py  copies the retention between the data directory and a shared log
 """

@@ -13,6 +13,8 @@ STATES         the state directories that a node created; it deletes no others
 .state-checksums   likewise, on a shared log; see `_versions/state_answers.py`
 .options       which options of a plugin were set; see `noted_options.py`
 .earlier-options   which were set before; see `_backup/earlier_options.py`
+.last-copy     keeps a cache from expiring; see `_start/cache_expiry.py`
+.connect/      has the retention; see `log/_stored_retention.py`
 state-<n>/     private to the state machine
 log/           private to the commit log
 snapshots/     see `snapshots/__init__.py`
@@ -73,6 +75,7 @@ from dengine_sm.files import (
     sync_path,
     write_file,
 )
+from dengine_sm.log import _stored_retention
 from dengine_sm.log._embedded import is_unfinished, segment_paths
 from dengine_sm.node._state.reuse import Files, why_not_kept, why_untrusted
 from dengine_sm.node._versions.replayed_answers import ANSWERS
@@ -247,6 +250,7 @@ class DataDirectory:
         for name in ("STATE", NOTE_FILE, OPTIONS, earlier_options.FILE):
             (self.path / name).unlink(missing_ok=True)
 
+        _stored_retention.StoredRetention(self.path).delete()
         self._record = None
 
     def check_required(self, require_data: bool, backup: str = "") -> None:
@@ -578,6 +582,7 @@ def hand_to_owner(data_dir: Path) -> None:
     digits = "[0-9]" * 20
     names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
     names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
+    names += [_stored_retention.FOLDER, *_stored_retention.FILES]
     for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS, earlier_options.FILE):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:

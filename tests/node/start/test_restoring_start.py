@@ -22,6 +22,7 @@ from dengine_sm._loader.hooks import BackupBackend
 from dengine_sm._traits import CUSTOM
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
+from dengine_sm.log._stored_retention import StoredRetention
 from dengine_sm.log.contract import Batch
 from dengine_sm.node import _auto_restore
 from dengine_sm.node._auto_restore import Fence, check_setting, trial_config
@@ -170,13 +171,12 @@ async def test_a_closed_backup_needs_no_trial_and_passes_its_retention_on():
     history = HistorySection(max_age_s="1d")
     await live(instance("old", history=history))
     machine, places = noting_starts()
-    kept = []
 
-    async with instance("new", machine, Role(keep_history=kept.append)) as node:
+    async with instance("new", machine) as node:
         assert [place.name for place in places] == ["new"]
         assert await total(node) == 1
 
-    assert kept == [history]
+    assert StoredRetention(Path("new")).read() == history
 
 
 @pytest.mark.parametrize(("schema", "expected"), [(b"1", ["new"]), (b"2", ["trial", "new"])])
@@ -280,7 +280,7 @@ async def test_a_replaced_instance_ends_its_timers_and_keeps_running():
         skip_time(1)
 
         await until_async(timers.cancelled)
-        assert await total(node) == 0
+        assert node.status().running
         core.fence.is_closed = False
 
 
