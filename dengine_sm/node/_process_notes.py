@@ -70,6 +70,31 @@ class _Note:
             file.close()
 
 
+class StoodDownMark:
+    """An empty file that says that the directory's node gives its backup to another instance.
+
+    Workers then leave their queries to the node, which knows when its state becomes outdated. Each
+    local query looks for the file, so it has a fixed name, and the next start removes it.
+    """
+
+    def __init__(self, data_dir: Path) -> None:
+        self._path = str(data_dir / _FOLDER / "stood-down")
+
+    def set(self) -> None:
+        """Create the file, if the directory has workers."""
+        with suppress(OSError):
+            Path(self._path).touch(0o600)
+
+    def clear(self) -> None:
+        """Remove the file."""
+        with suppress(OSError):
+            os.unlink(self._path)
+
+    def is_set(self) -> bool:
+        """Tell whether the file exists."""
+        return os.access(self._path, os.F_OK)
+
+
 class ReadCacheWarning(_Note):
     """A note that says that the read cache of a process is nearly full, or too small."""
 

@@ -137,7 +137,9 @@ def test_each_worker_of_a_replaced_instance_says_so_at_once(machine, call, quest
                 with pytest.raises(ClientError, match="has lost its backup") as refused:
                     old.execute(*call)
                 assert (refused.value.outcome_known, refused.value.is_lasting) == (True, True)
-                assert int(old.query(question)) == 1
+                with pytest.raises(ClientError, match="has lost its backup") as refused:
+                    old.query(question)
+                assert refused.value.is_lasting
             assert (new.status()["ready"], int(new.execute(*call))) == (True, 2)
         first.close()
         until(lambda: "cannot host the node" in caplog.text)

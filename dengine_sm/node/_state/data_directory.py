@@ -88,6 +88,8 @@ _RESTORING = "RESTORING"
 OPTIONS = ".options"
 DIVERGED = ".diverged"
 """The name of the file that records a diverged state."""
+LAST_COPY = ".last-copy"
+"""The name of an empty file in a cache whose last node has found data missing on the servers."""
 _NO_PLACE = "", 0, 0
 """The boot id, device and inode in the record of a state that holds an unconfirmed replay.
 
@@ -299,6 +301,17 @@ class DataDirectory:
         """
         with suppress(StorageError):
             write_file(self.path / DIVERGED, encode([str(error), *attrs.astuple(error.log_id)]))
+
+    def keep_as_last_copy(self) -> None:
+        """Keep a locked cache with data from expiring, until `let_expire` is called."""
+        with suppress(OSError):  # a cache may be deleted at any time
+            if self._is_locked and not self._lock.is_replaced() and not self.is_empty():
+                (self.path / LAST_COPY).touch(0o600)
+
+    def let_expire(self) -> None:
+        """Undo `keep_as_last_copy`, because the servers have all data of this cache."""
+        with suppress(OSError):
+            (self.path / LAST_COPY).unlink()
 
     def refuse_diverged(self) -> None:
         """Raise the error that `note_divergence` has recorded, if any."""

@@ -73,7 +73,7 @@ from dengine_sm.errors import (
 from dengine_sm.log._embedded import SyncedEnd, Tail
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._internal import machine_of
-from dengine_sm.node._process_notes import ReadCacheWarning
+from dengine_sm.node._process_notes import ReadCacheWarning, StoodDownMark
 from dengine_sm.node._reads.reads import contained
 from dengine_sm.node._state.data_directory import stored_by
 
@@ -140,6 +140,9 @@ class LocalReader:
         if not (worker or directory.has_own_log or directory.at):
             self._follower = LogFollower(machine, directory.config, timeout_s)
         self._barriers = self._link or self._follower
+        self._stood_down: StoodDownMark | None = None
+        if worker and directory.config.backup.auto_restore:
+            self._stood_down = StoodDownMark(directory.path)
 
         self._lock = threading.RLock()
         self._source: tuple[object, Callable[[], ReadableState]] | None = None
@@ -222,6 +225,8 @@ class LocalReader:
                 own_machine = worker and worker.node and machine_of(worker.node)
                 try:
                     if worker and worker.own.failure:
+                        raise NotLocalError
+                    if self._stood_down is not None and self._stood_down.is_set():
                         raise NotLocalError
 
                     if (barriers := self._barriers) is not None:
