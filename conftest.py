@@ -128,6 +128,12 @@ def _private_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _own_caches(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Give each module new caches, as a host refuses a new server on an earlier server's port."""
+    os.environ["DENGINE_SM_CACHE_DIR"] = str(tmp_path_factory.mktemp("caches"))
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _shared_directory(
     pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory

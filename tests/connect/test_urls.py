@@ -168,6 +168,7 @@ def test_a_new_process_accepts_a_new_log_and_keeps_the_old_cache(on, service_on,
     with on("a").serve() as first:
         first.execute(Counter.add)
     delete_log(tmp_path)
+    service_on("b")
     assert service_on("a").query(Counter.read) == 0
     [kept] = tmp_path.glob("a/*/cache-*-old-*")
     assert (kept / "STATE").exists() and str(kept) in caplog.text

@@ -1,13 +1,18 @@
-"""Deletes the cache directories of shared logs that no process has used for a week."""
+"""Deletes the cache directories of shared logs that no process has used for a week.
+
+A cache that may be the last copy of its data stays: one whose log was found lost, one with a
+diverged state, and the newest one that was set aside for each URL.
+"""
 
 import logging
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from dengine_sm._locations.log_urls import CACHE_NAME
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
-from dengine_sm.node._state.data_directory import DIVERGED, DataDirectory
+from dengine_sm.node._state.data_directory import DIVERGED, LAST_COPY, DataDirectory
 
 _UNUSED_DAYS = 7
 
@@ -27,13 +32,13 @@ def set_aside(directory: DataDirectory, name: str) -> None:
         # The folder `log/`, which has the log's identity, is moved last. After an interruption, the
         # next start then still sees the old identity, and repeats the move.
         for child in sorted(path.iterdir(), key=lambda candidate: candidate == directory.log):
-            if child.name not in ("LOCK", ".connect"):
+            if child.name not in ("LOCK", ".connect", LAST_COPY):
                 child.rename(kept / child.name)
 
     logger.warning(
         "%s was deleted or replaced since this computer last used it; the cache of the earlier "
-        "log is kept for %d days in %s",
-        *(name, _UNUSED_DAYS, kept),
+        "log is kept in %s. Delete that directory once you no longer need its data",
+        *(name, kept),
     )
     directory.close()
     directory.open(require_data=False)
@@ -50,7 +55,7 @@ def delete_unused(directory: DataDirectory) -> None:
         with suppress(OSError, StorageError):  # in use, or another process is deleting it
             if sibling == directory.path or not CACHE_NAME.fullmatch(sibling.name):
                 continue
-            if (sibling / DIVERGED).exists():  # a diverged state may be the only right copy
+            if _may_be_last_copy(sibling):
                 continue
 
             used_s = max(path.stat().st_mtime for path in (sibling, *sibling.glob("log/PLACE")))
@@ -61,3 +66,11 @@ def delete_unused(directory: DataDirectory) -> None:
                     remove_directory(sibling)
                 finally:
                     lock.release()
+
+
+def _may_be_last_copy(cache: Path) -> bool:
+    if any((cache / name).exists() for name in (DIVERGED, LAST_COPY)):
+        return True
+
+    name, is_set_aside, _ = cache.name.partition("-old-")
+    return bool(is_set_aside) and cache == max(cache.parent.glob(f"{name}-old-*"), default=None)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 from dengine_sm._base.threads import in_thread
 from dengine_sm._locations.log_urls import is_cache
 from dengine_sm.config import NodeConfig
@@ -33,8 +35,21 @@ def replaced_log() -> DataLossError:
     """
     return DataLossError(
         "the log at this URL was deleted or replaced while this process had it open; put it back, "
-        "or start the process again to accept what is there now"
+        "or start the process again, which joins the log that is there now, if there is one"
     )
+
+
+def _lost_log(name: str, cache: Path) -> DataLossError:
+    """Return the error for servers that no longer have the log of which a host has a cache."""
+    error = DataLossError(
+        f"{name} does not exist, but this host has used it before: its servers were wiped or "
+        f"replaced, and the cache {cache} may be the last copy of the data. To get the data back, "
+        "run 'dengine-sm cluster seed' with your newest backup, or with that cache if it has a "
+        "newer snapshot. To begin an empty log instead, delete that cache",
+        path=cache,
+    )
+    error.is_lasting = True
+    return error
 
 
 def check_create(config: NodeConfig, abilities: LogAbilities) -> None:
@@ -54,8 +69,9 @@ async def check_log_identity(
 ) -> None:
     """Before a shared log is opened, check that its URL still leads to the expected log.
 
-    Raise if the log is missing and `log.create` is false, or if it is not the log that this process
-    has used before. If the data directory is only a cache of an earlier log, move its files aside.
+    Raise if the log is missing, and `log.create` is false or this host has a cache of it. Also
+    raise if it is not the log that this process has used before. If the data directory is only a
+    cache of an earlier log, move its files aside.
 
     Args:
         config: the node's configuration.
@@ -88,7 +104,11 @@ async def check_log_identity(
         raise replaced_log()
 
     if not (identity or config.log.create):
+        if cached_identity and is_cache(config):
+            directory.keep_as_last_copy()
         raise log_not_created(log.store.name)
 
     if cached_identity not in ("", identity) and is_cache(config):
+        if not identity:
+            raise _lost_log(log.store.name, directory.path)
         await in_thread(set_aside, directory, log.store.name)
