@@ -12,8 +12,8 @@ checks every page. No snapshot is published until the scrub has passed, and each
 rows.
 
 Any other start makes all these checks before the state is used. That includes each start after a
-kill, because a command that has read an outdated page would put a wrong value into the log.
-Long checks log their progress every 5 s.
+kill: an outdated page shows only by the rows that it lacks, and until then a command could read its
+other rows, and put a wrong value into the log. Long checks log their progress every 5 s.
 """
 
 from __future__ import annotations

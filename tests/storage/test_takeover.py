@@ -181,7 +181,7 @@ async def test_a_changed_file_is_checked_first(data, backend, damage, scrub_may_
         await require_all_values(node)
 
 
-@pytest.mark.parametrize("damage", [roll_a_page_back, lose_a_row])
+@pytest.mark.parametrize("damage", [flip_a_value, lose_a_row])
 async def test_damage_without_a_trace_is_found_before_the_first_read_after_a_kill(
     data, damage, scrub_may_begin, caplog
 ):
