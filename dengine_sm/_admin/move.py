@@ -31,6 +31,7 @@ from dengine_sm.config import NodeConfig
 from dengine_sm.contract import LogId
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError, StorageError
 from dengine_sm.files import read_file, remove_directory, storage_errors, sync_path, write_file
+from dengine_sm.log._stored_retention import StoredRetention
 from dengine_sm.node._state.carried_files import delete_notes
 from dengine_sm.node._state.data_directory import MOVED, DataDirectory, hand_to_owner
 from dengine_sm.node._state.noted_options import options_in, write_options
@@ -214,6 +215,7 @@ def replacing_log(
             for name in _FILLED:
                 (staging_dir / name).rename(data_dir / name)
             write_options(data_dir, options_in(staging_dir))
+            StoredRetention(data_dir).inherit(StoredRetention(staging_dir).read())
             remove_directory(staging_dir)
 
             hand_to_owner(data_dir)

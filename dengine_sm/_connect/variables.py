@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 import attrs
 
 from dengine_sm._base.log_once import warn_once
-from dengine_sm._connect.target import Directory, Place, Where, history_in
+from dengine_sm._connect.target import Directory, Place, Where
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.config import (
     NodeConfig,
@@ -26,6 +26,7 @@ from dengine_sm.config import (
     with_switches,
 )
 from dengine_sm.errors import ConfigError, PluginError
+from dengine_sm.log._retention import history_in
 
 OF_THE_BACKEND = "state_machine.backend", "state_machine.storage"
 _OF_THE_PLACE = "node.data_dir", "log.url", "log.engine", "backup.auto_restore"

@@ -60,8 +60,11 @@ def _choose_settings(cluster):
     cluster.work_s = dice().choice([0, 0.2, 1])
     cluster.record_bytes = 32 << 10
     cluster.snapshot_bytes *= dice().choice([1, 2, 100])
-    cluster.history = HistorySection(max_bytes=dice().choice([0, 0, 0, 200_000]))
+    retained_bytes = dice().choice([0, 0, 0, 200_000])
     cluster.servers.max_bytes = dice().choice([math.inf] * 3 + [cluster.workload.store_bytes])
+    # A store that is full of retained history refuses commands for good.
+    retained_bytes = int(min(retained_bytes, cluster.servers.max_bytes / 3))
+    cluster.history = HistorySection(max_bytes=retained_bytes)
 
 
 async def _work_under_faults(cluster):
