@@ -238,6 +238,7 @@ class StoreSpace:
 
         count_of = partial(published_count, *wanted[:3])
         times_ms = [snapshot.position.time_ms for snapshot in published]
+        times_ms = self._client.by_own_clock(times_ms)
         count = count_of(times_ms)
         if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
             await self._keep_only(published[:count])

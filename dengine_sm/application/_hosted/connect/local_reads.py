@@ -235,6 +235,9 @@ class LocalReader:
                             # primary worker makes its own barrier for a forwarded query.
                             raise NotLocalError
                         barriers.refresh(since_s, began_s)
+                        if self._link is not None and self._link.clock_error_ms:
+                            PRESENT.set((now_ms - self._link.clock_error_ms, 0))
+
                         # The barrier may have waited until this process took over.
                         own_machine = own_machine or (
                             worker and worker.node and machine_of(worker.node)
