@@ -12,7 +12,6 @@ from types import SimpleNamespace
 
 import pytest
 from dengine_sm_etcd._peers.directory import Directory
-from dengine_sm_etcd._peers.program import program_at, program_path
 from dengine_sm_etcd._peers.quota import Quota
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 from peers_shop import Shop, cluster_of, record_of, sell, selling
@@ -45,8 +44,6 @@ def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority
     peers.until_voting()
     assert (sell(peers.url()), record_of(peers, 1).init) == (1, "")
     assert "3 of 3 hosts vote" in cli("peers", "status", peers.url()).output
-    assert program_at(program_path()).warning in peers.output(0).partition("its member runs")[0]
-    assert "stale read" not in str(peers.status())
 
     peers.kill(0, 1, 2)  # which also waits for the end of their members
     peers.start(0, 2)

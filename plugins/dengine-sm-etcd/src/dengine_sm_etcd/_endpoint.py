@@ -79,6 +79,8 @@ class Endpoint:
 
         A later refusal is retried, because the credentials may be in rotation.
         """
+        self.version: str | None = None
+        """The release of etcd behind the connection: None until asked, empty if it is not told."""
         self.replaced_connections = 0
         """How many of the channel's spent connections have a successor that `Link` has tested.
 
@@ -97,6 +99,7 @@ class Endpoint:
         blocks each call with an old token until the cluster reaches the token's index again.
         """
         self.channel.disconnect()
+        self.version = None
         self.replaced_connections = self.channel.spent_connections
         self._needs_token = bool(self._options.user)
 

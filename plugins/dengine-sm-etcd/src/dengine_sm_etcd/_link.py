@@ -181,6 +181,23 @@ class Link:
 
         return response
 
+    async def version(self) -> str:
+        """Return the release of the member in use; empty if this user may not see it."""
+        endpoint = await self._choose()
+        if endpoint.version is not None:
+            return endpoint.version
+
+        try:
+            version = str((await self.call(pb.StatusRequest())).version)
+        except StoreUnavailableError:
+            raise
+        except CommitLogError:
+            version = ""
+
+        if endpoint is self.current:  # otherwise another member may have answered
+            endpoint.version = version
+        return version
+
     async def read_from_each(self, request: Any) -> AsyncGenerator[tuple[str, Any]]:
         """Yield the address of each endpoint, with its response to a read or a `CommitLogError`.
 

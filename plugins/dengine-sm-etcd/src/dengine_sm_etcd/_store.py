@@ -60,6 +60,7 @@ from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact
 from dengine_sm_etcd._copies import Copies, Entries
 from dengine_sm_etcd._endpoint import Endpoint, NoSpaceError, tls_files
 from dengine_sm_etcd._link import Link
+from dengine_sm_etcd._releases import has_fresh_reads
 
 _FORMAT = "etcd-log/1"
 _IDENTITY = re.compile("[0-9a-f]{32}")
@@ -203,9 +204,32 @@ class EtcdStore:
             raise CommitLogError(f"{self.name} is closed")
         return self._link
 
-    async def _range(self, key: bytes, end: bytes = b"", **options: Any) -> Any:
+    async def _range(self, key: bytes, end: bytes = b"", *, since: int = 0, **options: Any) -> Any:
+        """Read keys as they are now, or with `since`, as they are at that revision or later."""
+        link = self._open_link
+        if not (since or has_fresh_reads(await link.version())):
+            since = await self._revision_by_write()
+
         # Reads use no transaction, because etcd 3.4 refuses even those when it is full.
-        return await self._open_link.call(pb.RangeRequest(key=key, range_end=end, **options))
+        response = await link.call(pb.RangeRequest(key=key, range_end=end, **options))
+        if response.header.revision < since:
+            raise StoreUnavailableError("etcd has answered with a stale read")
+        return response
+
+    async def _revision_by_write(self) -> int:
+        """Pass a write that changes nothing through Raft, and return etcd's present revision.
+
+        On older releases, a linearizable read can be stale after a member was paused. But a member
+        answers a write only when it has applied all earlier ones. This write deletes a key that
+        never exists, which takes no space, and works in a full etcd too.
+        """
+        try:
+            response = await self._open_link.call(pb.DeleteRangeRequest(key=self._root + b"absent"))
+        except CommitLogError as exc:
+            if "permission denied" not in str(exc):
+                raise
+            return 0  # A member refuses a read-only user only when it applies the write.
+        return int(response.header.revision)
 
     async def _change(
         self, *operations: Any, only_if: Sequence[Any] = (), otherwise: Sequence[Any] = ()
@@ -345,7 +369,7 @@ class EtcdStore:
 
         `last` is the log's last position at that revision, and tells how many entries to expect.
         """
-        entries = await self._page(page, keys_only=True, max_mod_revision=revision)
+        entries = await self._page(page, since=revision, keys_only=True, max_mod_revision=revision)
         expected = min(_PAGE, last - page * _PAGE)
         # An empty page is no loss if the log has passed the page's end by now: the page may have
         # been filled and trimmed since that revision.
@@ -551,7 +575,7 @@ class EtcdStore:
                 size += _tag_and_size(entry)[1]
 
         entries = revisions and await self._page(
-            page, min_mod_revision=revisions[0], max_mod_revision=revisions[-1]
+            page, since=revision, min_mod_revision=revisions[0], max_mod_revision=revisions[-1]
         )
         if not entries:
             raise PurgedError(f"the records after {after.position} were trimmed")

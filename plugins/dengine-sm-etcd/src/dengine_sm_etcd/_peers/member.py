@@ -144,7 +144,6 @@ class OwnMember:
 
     async def run(self) -> None:
         """Start the member whenever it may run, until this is cancelled."""
-        self._warn_of_program()
         async with self._cluster:
             while True:
                 try:
@@ -159,14 +158,6 @@ class OwnMember:
                 except (DEngineError, RpcError, OSError) as exc:
                     self._health.report_failure(exc)
                     await asyncio.sleep(min(self._health.failures * _IDLE_S, _LONGEST_PAUSE_S))
-
-    def _warn_of_program(self) -> None:
-        """Log a known fault of the installed release of etcd, if it has one.
-
-        The warning stays out of the greeting, where it would cause alerts.
-        """
-        if self._program.warning:
-            logger.warning("%s: %s", self._host, self._program.warning)
 
     async def _step(self) -> None:
         view, quorum = await self._look()
@@ -303,7 +294,6 @@ class OwnMember:
         self._program = await asyncio.to_thread(program.program_at, decided_for.path)
         self._program.require_for(self._directory.path, self._record.etcd_minor)
         if self._program != decided_for:
-            self._warn_of_program()
             return
 
         self._has_moved.clear()
