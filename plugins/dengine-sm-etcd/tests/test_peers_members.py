@@ -337,7 +337,7 @@ async def fill_with_live_data(cluster, host):
     return (await cluster.call(host, request)).count
 
 
-async def defragmentations_in_three_checks(cluster, host):
+async def defragmentations_in_three_checks(cluster, host, data):
     """Check a member that is full of live data as its keeper does."""
     requests = []
 
@@ -345,7 +345,7 @@ async def defragmentations_in_three_checks(cluster, host):
         requests.append(type(request))
         return await cluster.call(host, request, *timeout_s)
 
-    quota = Quota(SimpleNamespace(call=call), host, 16 << 20)
+    quota = Quota(SimpleNamespace(call=call), host, 16 << 20, data)
     assert [await quota.has_room() for _ in range(3)] == [False] * 3
     return requests.count(pb.DefragmentRequest)
 
@@ -383,7 +383,9 @@ async def test_keepers_free_a_full_quota_unless_live_data_fills_it(tmp_path):
             refusal = await until_async(refusal_for_live_data, interval_s=0.3)
             await until_async(lambda: "live data fills its quota" in peers.output(0))
             assert ("etcdctl" in refusal, "--" in refusal) == (False, False)
-            assert await defragmentations_in_three_checks(cluster, peers.host(0)) <= 1
+            assert (
+                await defragmentations_in_three_checks(cluster, peers.host(0), peers.data(0)) <= 1
+            )
 
             backup = "backup", tmp_path / "full.tar", "--target", peers.url()
             assert "raise quota_bytes" in (await cli_async(*backup, code=None)).output

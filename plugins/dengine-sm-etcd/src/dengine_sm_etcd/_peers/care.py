@@ -1,18 +1,20 @@
-"""Looks after a running member through etcd's API: its vote, its quota and its leadership."""
+"""Looks after a running member through etcd's API: its vote, its space and its leadership."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from dengine_sm.etcd.messages import pb
 from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.health import Health, logger
 from dengine_sm_etcd._peers.options import PeersLogOptions
-from dengine_sm_etcd._peers.quota import RAISE_QUOTA, Quota
+from dengine_sm_etcd._peers.quota import RAISE_QUOTA, DiskTooFullError, Quota
 from dengine_sm_etcd._peers.rules import difference
+from dengine_sm_etcd._peers.shrinking import Shrinker
 
 _HANDOVER_S = 3.0
 
@@ -24,15 +26,19 @@ class Care:
         options: the options of the log, with `me` filled in.
         cluster: carries the calls.
         health: receives the results of the checks.
+        data: the directory of the member's files.
     """
 
-    def __init__(self, options: PeersLogOptions, cluster: Cluster, health: Health) -> None:
+    def __init__(
+        self, options: PeersLogOptions, cluster: Cluster, health: Health, data: Path
+    ) -> None:
         self._options = options
         self._cluster = cluster
         self._health = health
         self._host = options.me
         self._others = [host for host in options.hosts if host != options.me]
-        self._quota = Quota(cluster, options.me, options.quota_bytes)
+        self._quota = Quota(cluster, options.me, options.quota_bytes, data)
+        self._shrinker = Shrinker(options, cluster, data, self.hand_over)
 
     async def check(self, on_answer: Callable[[], None]) -> None:
         """Check the member, and record its state in `health`; ask to promote it if it is a learner.
@@ -66,14 +72,22 @@ class Care:
                 "with a list that has them all; or, to shrink the cluster, then stop and remove "
                 "the other hosts, one at a time"
             )
-        if not await self._quota.has_room():
-            warning = f"live data fills its quota; {RAISE_QUOTA}"
+        warning = await self._free_quota() or warning
 
         # The calls above need no majority, and succeed also while the member cannot send.
         if await self._cluster.votes(self._host):
             health.report("", has_member=True, warning=warning)
+            await self._shrinker.shrink_if_due()
         else:
             health.report_no_majority()
+
+    async def _free_quota(self) -> str:
+        """Free the space of deleted data; return a warning if the member stays full."""
+        try:
+            has_room = await self._quota.has_room()
+        except DiskTooFullError as exc:
+            return str(exc)
+        return "" if has_room else f"live data fills its quota; {RAISE_QUOTA}"
 
     async def _promote(self, member_id: int) -> None:
         for host in await self._cluster.voting(self._others):
@@ -85,7 +99,7 @@ class Care:
         """If the member is the leader, try to make another voting member the leader.
 
         A keeper that is stopping calls this before it ends the member. At SIGTERM, etcd would hand
-        over only after waiting for its clients to leave.
+        over only after waiting for its clients to leave. It also precedes a defragmentation.
         """
         cluster = self._cluster
         with suppress(RpcError, TimeoutError):

@@ -85,7 +85,7 @@ class OwnMember:
 
         self._cluster = Cluster(options, self.secret)
         self._health = Health(self._host)
-        self._care = Care(options, self._cluster, self._health)
+        self._care = Care(options, self._cluster, self._health, directory.path)
         self._streams = StreamWatch(options, self._cluster, self._health)
         self._has_moved = asyncio.Event()
         self._has_started_member = False

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from contextlib import suppress
+from pathlib import Path
+from typing import Any
 
+from dengine_sm.errors import DEngineError
 from dengine_sm.etcd.messages import pb
+from dengine_sm.files import free_bytes
 from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.rules import FileView, missing_disk_bytes
 
 RAISE_QUOTA = "raise quota_bytes in the URL of every host, and restart one keeper at a time"
 _FULL_RATIO = 0.9
@@ -16,14 +22,20 @@ _REQUEST_BYTES = 2 << 20
 
 etcd refuses a write that would take its file over the quota, so a file this close to it is full.
 """
-_LONG_S = 600.0
+LONG_S = 600.0
+"""The timeout of a compaction and of a defragmentation."""
+
+
+class DiskTooFullError(DEngineError):
+    """A member at its quota needs a defragmentation, for which its disk has no room."""
 
 
 class Quota:
     """Frees the space of a keeper's own member, at each check."""
 
-    def __init__(self, cluster: Cluster, host: str, quota_bytes: int) -> None:
+    def __init__(self, cluster: Cluster, host: str, quota_bytes: int, data: Path) -> None:
         self._cluster = cluster
+        self._data = data
         self._host = host
         self._quota_bytes = quota_bytes
         self._may_defragment = True
@@ -41,6 +53,7 @@ class Quota:
 
         Raises:
             RpcError: the member does not answer.
+            DiskTooFullError: the next call tries again.
         """
         if await self._make_room():
             return True
@@ -51,24 +64,29 @@ class Quota:
         if not _has_alarm(status.errors):
             return False
 
+        _require_disk(status, self._data)
         self._may_defragment = False
-        await self._cluster.call(self._host, pb.DefragmentRequest(), _LONG_S)
+        await self._cluster.call(self._host, pb.DefragmentRequest(), LONG_S)
         return await self._make_room()
 
     async def _make_room(self) -> bool:
-        has_room = await make_room(self._cluster, self._host, self._quota_bytes)
+        has_room = await make_room(self._cluster, self._host, self._quota_bytes, self._data)
         if has_room:
             self._may_defragment = True
         return has_room
 
 
-async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
+async def make_room(
+    cluster: Cluster, host: str, quota_bytes: int, data: Path | None = None
+) -> bool:
     """Free the space of deleted data if that is needed; return False if the member stays full.
 
-    A member is full if its data in use takes `_FULL_RATIO` of the quota.
+    A member is full if its data in use takes `_FULL_RATIO` of the quota. `data` is the member's
+    directory, whose disk must have room for a defragmentation. A disposable copy omits it.
 
     Raises:
         RpcError: the member does not answer.
+        DiskTooFullError: the member was compacted, but not defragmented.
     """
     full_bytes = _FULL_RATIO * quota_bytes
     status = await cluster.call(host, pb.StatusRequest())
@@ -81,19 +99,20 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
 
     with suppress(RpcError):  # another keeper may have compacted already
         compaction = pb.CompactionRequest(revision=status.header.revision, physical=True)
-        await cluster.call(host, compaction, _LONG_S)
+        await cluster.call(host, compaction, LONG_S)
 
     status = await cluster.call(host, pb.StatusRequest())
     if status.dbSizeInUse >= full_bytes:
         return False
 
-    # Defragment only once etcd refuses writes; until then, it reuses the free pages of its file. A
-    # defragmentation stops a member for long. All members are equally full, so their keepers would
-    # stop them all at once.
+    # Defragment here only once etcd refuses writes. All members are equally full, so their keepers
+    # would stop them all at once; `shrinking.py` takes turns while the cluster works.
     if not refuses:
         return True
     if status.dbSize >= full_bytes:
-        await cluster.call(host, pb.DefragmentRequest(), _LONG_S)
+        if data is not None:
+            _require_disk(status, data)
+        await cluster.call(host, pb.DefragmentRequest(), LONG_S)
 
     # Clear the alarms of all members. Any member's alarm stops the writes of the whole cluster,
     # even if that member is down.
@@ -101,6 +120,27 @@ async def make_room(cluster: Cluster, host: str, quota_bytes: int) -> bool:
         request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
         await cluster.call(host, request)
     return True
+
+
+def file_view(status: Any, data: Path) -> FileView:
+    """Combine a member's `StatusResponse` with the free space in its directory."""
+    return FileView(
+        etcd_version=status.version,
+        size_bytes=status.dbSize,
+        in_use_bytes=status.dbSizeInUse,
+        free_disk_bytes=free_bytes(data),
+    )
+
+
+def _require_disk(status: Any, data: Path) -> None:
+    view = file_view(status, data)
+    if missing_bytes := missing_disk_bytes(view):
+        # The text names the whole need, which stays the same. Each change of it would be logged.
+        needed_mib = math.ceil((view.free_disk_bytes + missing_bytes) / (1 << 20))
+        raise DiskTooFullError(
+            f"its quota is full, and a defragmentation needs {needed_mib} MiB free in {data}; "
+            "free or enlarge that disk, and the keeper goes on by itself"
+        )
 
 
 def _has_alarm(errors: Iterable[str]) -> bool:

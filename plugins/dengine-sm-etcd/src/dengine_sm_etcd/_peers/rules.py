@@ -38,6 +38,7 @@ from dengine_sm_etcd._peers.directory import Record
 from dengine_sm_etcd._peers.greeting import Greeting, Silence
 from dengine_sm_etcd._peers.options import SIZES
 from dengine_sm_etcd._peers.sockets import Connection
+from dengine_sm_etcd._releases import defragments_safely
 
 _WAITS_FOR_TCP_FROM = 5
 """The first minor release of etcd that waits for TCP instead of replacing a silent Raft stream."""
@@ -45,6 +46,11 @@ _FIRST_RESTART_WAIT_S = 30
 _LONGEST_RESTART_WAIT_S = 600
 _SMALL_BYTES = 1200
 """So much fits into a packet of 1,280 bytes, which nearly every path carries."""
+_GROWTH_BYTES = 16 << 20
+"""The step in which etcd enlarges a file."""
+_WAL_BYTES = 128 << 20
+"""Room for the two files that a member's WAL may gain while it takes writes."""
+_SHORTEST_SHRINK_WAIT_S = 60.0
 _FIVE_AGAIN = (
     "If a disk was lost during a change of size, use the list of five again, with which every "
     "listed host can join"
@@ -105,6 +111,16 @@ class StreamView:
     """
     since_restart_s: float
     has_voted_since: bool
+
+
+@attrs.frozen(kw_only=True)
+class FileView:
+    """What a keeper knows about the database file of its running member."""
+
+    etcd_version: str
+    size_bytes: int
+    in_use_bytes: int
+    free_disk_bytes: int
 
 
 class Step(Enum):
@@ -420,6 +436,34 @@ def _reachable_receivers(view: StreamView) -> set[str]:
     # Behind NAT or after a change of address, a stream's address is not that of its host's name.
     silent_count = len(view.others) - len(_greetings(view.others))
     return stream_ips if len(stream_ips) > silent_count else set()
+
+
+def missing_disk_bytes(view: FileView) -> int:
+    """Return how many more free bytes the disk needs for a defragmentation; 0 if it has room.
+
+    etcd copies the data in use to a second file. Older releases crash if that fills the disk.
+    """
+    return max(0, view.in_use_bytes + _GROWTH_BYTES - view.free_disk_bytes)
+
+
+def should_shrink(view: FileView) -> bool:
+    """Tell whether a member below its quota is to be defragmented, once `are_all_healthy`."""
+    free_page_bytes = view.size_bytes - view.in_use_bytes
+    is_mostly_free = free_page_bytes > max(view.in_use_bytes, _GROWTH_BYTES)
+    has_room = view.free_disk_bytes >= view.in_use_bytes + _GROWTH_BYTES + _WAL_BYTES
+    return is_mostly_free and has_room and defragments_safely(view.etcd_version)
+
+
+def are_all_healthy(
+    hosts: tuple[str, ...], members: Mapping[str, Member], voting: Collection[str]
+) -> bool:
+    """Tell whether the members are exactly the listed hosts, and all of them vote now."""
+    return set(hosts) == set(members) == set(voting)
+
+
+def shrink_wait_s(took_s: float) -> float:
+    """Return the least time to the next defragmentation, so that they take at most 1% of it."""
+    return max(_SHORTEST_SHRINK_WAIT_S, 100 * took_s)
 
 
 def voters_of(members: Mapping[str, Member]) -> set[str]:
