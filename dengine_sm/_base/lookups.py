@@ -15,7 +15,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -103,6 +103,7 @@ async def race(
     host: str,
     attempt: Callable[[str], Coroutine[object, object, T]],
     discard: Callable[[T], object] = lambda _: None,
+    until_answered: Callable[[T], Awaitable[object]] | None = None,
 ) -> T:
     """Make overlapping attempts at the IP addresses of a host, and return the first result.
 
@@ -114,6 +115,8 @@ async def race(
         attempt: connects to an IP address, but does not log in. It leaves nothing open if it fails
             or is cancelled.
         discard: closes the result of an attempt that has succeeded, but has not won.
+        until_answered: waits for the server's first answer on the result of an attempt, which wins
+            only then: a frozen process still accepts connections. A single address needs no wait.
 
     Raises:
         OSError: the lookup, TLS or the attempt at the last address has failed.
@@ -122,6 +125,21 @@ async def race(
     if len(untried) == 1:
         return await attempt(untried[0])
 
+    async def answered_attempt(ip: str) -> T:
+        connected = await attempt(ip)
+
+        # An attempt may swallow its cancellation, as `wait_for` does when its task has just ended.
+        task = asyncio.current_task()
+        if until_answered is None or (task is not None and task.cancelling()):
+            return connected
+
+        try:
+            await until_answered(connected)
+        except BaseException:
+            discard(connected)
+            raise
+        return connected
+
     attempts: list[asyncio.Task[T]] = []
     try:
         while untried or not all(task.done() for task in attempts):
@@ -129,7 +147,7 @@ async def race(
             if untried:
                 # The new task is awaited even if it is done already, as an eager task may be. The
                 # wait below then ends at once.
-                attempts.append(asyncio.create_task(attempt(untried.pop(0))))
+                attempts.append(asyncio.create_task(answered_attempt(untried.pop(0))))
                 running.append(attempts[-1])
 
             wait_s = _HEAD_START_S if untried else None

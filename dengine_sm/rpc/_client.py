@@ -175,6 +175,7 @@ class ClientConnection(Connection[Response]):
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._nap: asyncio.TimerHandle | None = None
         self._asking: asyncio.Task[bool] | None = None  # finds out whether the server expects TLS
+        self._has_reacted = asyncio.Event()  # the server has sent its settings, or has hung up
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface and the settings, and start the ticks."""
@@ -190,6 +191,22 @@ class ClientConnection(Connection[Response]):
         """
         if self.has_tls:
             self.abort()
+
+    async def until_answered(self) -> None:
+        """Wait for the server's settings, or for a refusal that `require_open` will explain.
+
+        Raises:
+            ConnectionError: the server has only hung up, as a proxy does whose server is down.
+        """
+        await self._has_reacted.wait()
+
+        has_answered = self.is_greeted or self._is_malformed or self.has_tls
+        if not (has_answered or await expects_tls(self._address)):
+            raise ConnectionError(_HUNG_UP)
+
+    def peer_greets(self) -> None:
+        """End `until_answered`."""
+        self._has_reacted.set()
 
     async def require_open(self) -> None:
         """Raise an `OSError` with the cause if a new connection has ended before its first call.
@@ -310,6 +327,7 @@ class ClientConnection(Connection[Response]):
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all calls. If the server has never answered, find out whether TLS is the cause."""
         self._loss = exc
+        self._has_reacted.set()
         was_draining = self.is_draining
         self.is_draining = True
 
@@ -357,6 +375,7 @@ class ClientConnection(Connection[Response]):
 
     def _fail(self, error: FrameError) -> None:
         self._is_malformed = True
+        self._has_reacted.set()
         super()._fail(error)
 
     def _wake_all(self) -> None:
@@ -569,7 +588,11 @@ class Channel:
 
         protocol = functools.partial(ClientConnection, self._limits, self._memory, self.address)
         _, connection = await dial(
-            self.address, protocol, context, ClientConnection.abort_after_handshake
+            self.address,
+            protocol,
+            context,
+            ClientConnection.until_answered,
+            ClientConnection.abort_after_handshake,
         )
         self._connections.add(connection)
 

@@ -263,6 +263,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "malformed SETTINGS")
 
         self.is_greeted = True
+        self.peer_greets()
         for name, value in struct.iter_unpack(">HI", payload):
             if name == _frames.INITIAL_WINDOW:
                 if value > MAX_WINDOW:
@@ -334,6 +335,9 @@ class Connection(asyncio.Protocol, Generic[H]):
 
         if self._ready:
             self.pump()
+
+    def peer_greets(self) -> None:
+        """Note that the peer has sent its settings."""
 
     def peer_allows(self, streams: int) -> None:
         """Take note of how many streams the peer accepts."""

@@ -11,6 +11,7 @@ import asyncio
 import math
 import re
 import ssl
+import sys
 import time
 from collections import Counter, defaultdict
 from contextlib import suppress
@@ -213,7 +214,7 @@ class Link(Client):
             raise
 
     async def _connect_by_name(self, server: Srv) -> None:
-        """Give the library a connection to the first address of a server that accepts one.
+        """Give the library a connection to the first address of a server that answers.
 
         The library would start a new DNS lookup with each attempt, and wait for a silent address.
         TLS and the login follow on this connection only, and TLS checks the name of `server`.
@@ -237,7 +238,9 @@ class Link(Client):
         self._transport_encrypted = False
         async with asyncio.timeout(timeout_s):
             name = server.uri.hostname or ""
-            self._transport = await lookups.race(name, connect_to, TcpTransport.close)
+            self._transport = await lookups.race(
+                name, connect_to, TcpTransport.close, _until_greeted
+            )
 
         return None
 
@@ -433,3 +436,14 @@ class Link(Client):
 def _wake(woken: asyncio.Future[None], _: object = None) -> None:
     if not woken.done():
         woken.set_result(None)
+
+
+async def _until_greeted(transport: TcpTransport) -> None:
+    """Wait for the first bytes of a server's greeting, and leave them for the library to read."""
+    reader = transport._io_reader
+    assert reader is not None
+
+    greeting = await reader.read(sys.maxsize)  # all that has arrived, so the order is kept
+    if reader.at_eof():
+        raise ConnectionError(_HUNG_UP)
+    reader.feed_data(greeting)
