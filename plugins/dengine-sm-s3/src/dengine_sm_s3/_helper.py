@@ -98,7 +98,7 @@ def _perform(store: Any, action: str, name: str, data: bytes) -> Iterator[bytes]
             put()
         except Exception as exc:
             # MinIO drops a connection after it has refused a write, so the next request fails to be
-            # sent. obstore never retries a create, so retry it once here.
+            # sent. obstore does not retry a create that may have arrived, so retry it once here.
             if "error sending request" not in str(exc):
                 raise
             put()

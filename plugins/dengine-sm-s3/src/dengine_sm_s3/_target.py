@@ -24,18 +24,25 @@ _PROBE = ".conditional-writes"
 _ABSENT = ".absent"
 _REQUESTS_AT_ONCE = 16
 _NO_BUCKET = "NoSuchBucket|ContainerNotFound"
-_REFUSED = re.compile("status code: 40[13]|InvalidCertificate")
-"""Matches a refused login, permission or certificate, which ends a node's start at once.
+_WRONG_REGION = "AuthorizationHeaderMalformed|PermanentRedirect|incorrectly configured region"
+_WRONG_TOKEN = "ExpiredToken|InvalidToken|TokenRefreshRequired"  # noqa: S105 - error codes
+_REFUSED = re.compile(f"status code: 40[13]|InvalidCertificate|{_WRONG_REGION}|{_WRONG_TOKEN}")
+"""Matches a refused login, permission, certificate or region, which ends a node's start at once.
 
 A missing bucket does not match, because another job may be creating it.
 """
 _SLOWEST_BYTES_PER_S = 128 << 10
 _SECRET_VARIABLE = re.compile("(?i)(AWS|AZURE|GOOGLE)_.*(KEY|SECRET|TOKEN|ACCOUNT$)")
-_UNKNOWN_REQUEST = re.compile(r"the server answered (400|405|501)(?!.*\((\w*Digest|\w*Mismatch)\))")
-"""Matches a server's refusal of a checksum or bulk delete that it does not support.
+_IN_TRANSIT = r"\w*Digest|\w*Mismatch|RequestTimeout|IncompleteBody"
+_UNKNOWN_REQUEST = re.compile(
+    rf"the server answered (400|405|501)(?!.*\(({_IN_TRANSIT}|{_WRONG_REGION}|{_WRONG_TOKEN})\))"
+)
+"""Matches what may be a server's refusal of a checksum or bulk delete that it does not support.
 
-It does not match a report of damage in transit.
+It does not match an error that names another cause, such as damage or a delay in transit.
 """
+_MOST_CHECKSUM_REFUSALS = 3
+"""After so many uploads in a row have worked only without a checksum, the server supports none."""
 
 
 class _Helper:
@@ -118,8 +125,8 @@ class ObjectStoreTarget:
     def __init__(self, url: str) -> None:
         self._settings = settings_of(url)
         self.name = url  # `settings_of` refuses a URL with a secret
-        self._has_conditional_writes = self._has_listed = False
-        self._has_checksums = True
+        self._has_conditional_writes = False
+        self._checksum_refusals = 0
         self._allowed: set[str] = set()
         """The actions that have worked.
 
@@ -142,9 +149,8 @@ class ObjectStoreTarget:
 
     def list_from(self, prefix: str, after: str) -> Sequence[str]:
         listed = self._request("list", prefix, _offset(prefix, after).encode()).decode()
-        if not (listed or self._has_listed):
+        if not listed:
             self._require_storage()
-        self._has_listed = True
         return sorted(
             name for name in listed.split("\n") if name > after and "/." not in f"/{name}"
         )
@@ -173,19 +179,21 @@ class ObjectStoreTarget:
                 self._helpers.pop().kill()
 
     def _create(self, name: str, data: bytes = b"") -> None:
-        """Create an object, with or without a checksum, whichever has worked last.
+        """Create an object, with a checksum unless the server keeps refusing those.
 
         Object Lock requires a checksum, and some servers refuse one. So a request that the server
-        does not understand is repeated the other way.
+        does not understand is repeated the other way. One such answer may be a passing error.
         """
-        has_checksums = self._has_checksums
+        is_plain = self._checksum_refusals >= _MOST_CHECKSUM_REFUSALS
         try:
-            self._request("create", name, data, is_plain=not has_checksums)
+            self._request("create", name, data, is_plain=is_plain)
         except StorageError as exc:
             if not _UNKNOWN_REQUEST.search(str(exc)):
                 raise
-            self._request("create", name, data, is_plain=has_checksums)
-            self._has_checksums = not has_checksums
+            is_plain = not is_plain
+            self._request("create", name, data, is_plain=is_plain)
+
+        self._checksum_refusals = self._checksum_refusals + 1 if is_plain else 0
 
     def _require_conditional_writes(self) -> None:
         try:
@@ -207,8 +215,10 @@ class ObjectStoreTarget:
         """
         try:
             self._request("read", _ABSENT)
-        except StorageError:
-            return
+        except StorageError as exc:
+            if re.search("the server answered 40[134]", str(exc)):
+                return
+            raise  # after an outage, the listing is still in doubt
         raise TargetUnavailableError(
             f"{self.name}: cannot list: the server's answers are not those of object storage"
         )
@@ -281,6 +291,9 @@ class ObjectStoreTarget:
             reason = ": ".join([text.partition("\n")[0], *causes])
             reason = re.sub(r"(?<=://)[^\s/]*@|\?\S+", "", reason)
 
+        if re.search(_WRONG_REGION, text):
+            reason += "; set the bucket's region in the URL, or in AWS_REGION"
+
         for variable, value in self._settings.environment.items():
             if len(value) > 3 and _SECRET_VARIABLE.match(variable):
                 reason = reason.replace(value, "***")
@@ -302,8 +315,10 @@ def _offset(prefix: str, after: str) -> str:
 
 
 def _error_class(scheme: str, action: str, kind: str, text: str) -> type[StorageError]:
-    # After a ConditionalRequestConflict, it is possible that neither writer has succeeded.
-    if kind == "AlreadyExistsError" and "ConditionalRequestConflict" not in text:
+    # obstore takes every 409 for an existing object, but only a code like BlobAlreadyExists
+    # says so. S3's OperationAborted and ConditionalRequestConflict mean "try again".
+    is_conflict = "status code: 409" in text and not re.search(r"<Code>\w*AlreadyExists<", text)
+    if kind == "AlreadyExistsError" and not is_conflict:
         return ObjectExistsError
 
     # A proxy whose server is down may answer 404 too, so only the store's own error code counts.
