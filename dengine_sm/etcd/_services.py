@@ -72,6 +72,8 @@ _CHUNK_BYTES = 1 << 20
 """The bytes of keys and values in one message of `RangeStream`."""
 _PIECE_BYTES = 256 << 10
 """The bytes of a snapshot in one message of the call `Snapshot`."""
+_LEASES_AT_ONCE = 256
+"""How many leases a snapshot reads together, so that they share a round trip to a shared log."""
 _LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
 _MEMBERS_S = 1.0
@@ -513,10 +515,9 @@ class Etcd(Recipes, Auth):
         async for _ in call:
             applied = self._node.last_applied
             answer = await self._node.range(Range(b"\0", b"\0"))
-            leases = [await self._node.lease(lease) for lease in await self._node.leases()]
-            known = [lease for lease in leases if lease is not None]
+            leases = await self._leases_for(answer.entries)
             data = await asyncio.to_thread(
-                snapshot, answer.entries, known, answer.revision, applied.index, applied.term
+                snapshot, answer.entries, leases, answer.revision, applied.index, applied.term
             )
 
             header = self._store.header(answer.revision)
@@ -530,3 +531,19 @@ class Etcd(Recipes, Auth):
                     header=header, remaining_bytes=bytes_left, blob=piece
                 )
                 await call.send(response)
+
+    async def _leases_for(self, entries: Sequence[kv.KeyValue]) -> list[kv.Lease]:
+        """Read the granted leases, and the private leases of the entries."""
+
+        async def read(lease_id: int) -> kv.Lease:
+            # A lease may have ended since the entries were read. Without it, etcd would keep its
+            # keys for ever.
+            return await self._node.lease(lease_id) or kv.Lease(lease_id, 0, 0, ())
+
+        named = {entry.lease for entry in entries if entry.lease}
+        ids = sorted(named.union(await self._node.leases()))
+
+        leases: list[kv.Lease] = []
+        for start in range(0, len(ids), _LEASES_AT_ONCE):
+            leases += await asyncio.gather(*map(read, ids[start : start + _LEASES_AT_ONCE]))
+        return leases
