@@ -146,7 +146,7 @@ class Link:
             DataLossError: most endpoints no longer have the log.
             CommitLogError: etcd has refused.
         """
-        endpoint = await self._choose()
+        endpoint = await self.choose()
         loop = asyncio.get_running_loop()
         stall_alarm = loop.call_later(_STALL_S, self._suspect)
         try:
@@ -183,7 +183,7 @@ class Link:
 
     async def version(self) -> str:
         """Return the release of the member in use; empty if this user may not see it."""
-        endpoint = await self._choose()
+        endpoint = await self.choose()
         if endpoint.version is not None:
             return endpoint.version
 
@@ -210,7 +210,7 @@ class Link:
             except CommitLogError as exc:
                 return endpoint.address, exc
 
-        first = await self._choose()
+        first = await self.choose()
         yield await read(first)
 
         others = [endpoint for endpoint in self._endpoints.values() if endpoint is not first]
@@ -248,7 +248,7 @@ class Link:
 
         The new watch ends when the link stops using the member that serves it.
         """
-        endpoint = await self._choose()
+        endpoint = await self.choose()
         try:
             async with asyncio.timeout(_SEARCH_S):
                 call = await endpoint.open(pb.WatchRequest(create_request=request))
@@ -313,7 +313,8 @@ class Link:
             if not timer.expired():
                 timer.reschedule(0)
 
-    async def _choose(self) -> Endpoint:
+    async def choose(self) -> Endpoint:
+        """Return the member for the next call; search for one if none is in use."""
         # A connection that has used all its stream ids is replaced, and its successor needs a
         # probe. This is a loop because a probe under way may still be on the old connection.
         while self.current is not None and self.current.is_replacing:

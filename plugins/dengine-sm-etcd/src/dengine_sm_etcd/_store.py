@@ -4,6 +4,8 @@ Its keys follow, without the prefix. Words in capitals are placeholders.
 
     @records/head            the *head key*, which identifies the log
     @records/PAGE/KEY-SIZE   a record
+    @records/question        empty; a starting node writes it, and the live nodes then announce
+                             themselves at once
     @blobs/ID/NUMBER         a chunk of a snapshot; ID is the revision at which the upload wrote the
                              key `@blob`
     @manifest                the list of the published snapshots
@@ -64,6 +66,8 @@ from dengine_sm_etcd._releases import has_fresh_reads
 
 _FORMAT = "etcd-log/1"
 _IDENTITY = re.compile("[0-9a-f]{32}")
+_HEAD = b"records/head"
+_QUESTION = b"records/question"
 _PAGE = 64
 _UNREAD = 8
 """Other nodes usually append fewer records than this between a node's last read and its append."""
@@ -78,6 +82,11 @@ _TRIMMED_PAGES = 64
 """The most pages that one request deletes; a long request would hold up all users of etcd."""
 _WAIT_S = 1.0
 _MEMBER_TTL_S = 3
+_ANSWER_S = 1.2
+"""How long a starting node waits for an announcement. Even unasked, a node makes one a second."""
+_ANSWER_POLL_S = 0.01
+_ON_TIME_MS = 10
+"""A record that is sent within this time keeps its times, which saves encoding it again."""
 _COMPACT_S = 300.0
 _IDLE_S = 1.0
 """A member that has no compaction under way answers `_is_compacting` within this time."""
@@ -98,14 +107,24 @@ class _Attempt(NamedTuple):
     wall_ms: int
 
 
+class _Announcement(NamedTuple):
+    """A call of `announce`, with its time by the monotonic clock."""
+
+    member: Member
+    began_s: float
+
+
 class _Watch:
     """An etcd watch that yields the entries of the new records after `place`, in order."""
 
-    def __init__(self, link: Link, call: ClientCall, place: Place, head_key: bytes) -> None:
+    def __init__(self, link: Link, call: ClientCall, place: Place, root: bytes) -> None:
         self._link = link
         self.call = call
         self.place = place
-        self._head_key = head_key
+        self.is_asked = False
+        """Whether a starting node has asked for an announcement, which is still to be made."""
+        self._head_key = root + _HEAD
+        self._question_key = root + _QUESTION
         self._record: Any = None
         self._has_own_id = False
         call.read_ahead_bytes = _READ_BYTES  # so that one read also gets many large records
@@ -119,7 +138,7 @@ class _Watch:
         return self._has_own_id and not self.call.is_closed
 
     async def next(self) -> Entries:
-        """Wait for the next records; the result is empty only if the watch has ended.
+        """Wait for the next records; the result is empty if the watch has ended or is asked.
 
         Cancelling this call loses no record.
         """
@@ -137,7 +156,9 @@ class _Watch:
                 self._has_own_id = response.watch_id == _WATCH_ID
                 if not self._collect(response.events, records):
                     break
-                if len(records) >= _READ_RECORDS or (records and not self.call.has_message):
+
+                has_news = records or self.is_asked
+                if len(records) >= _READ_RECORDS or (has_news and not self.call.has_message):
                     return records
 
         self.call.cancel()
@@ -148,6 +169,10 @@ class _Watch:
         for event in events:
             entry = event.kv
             record = self._record
+            if entry.key == self._question_key:
+                self.is_asked = True
+                continue
+
             if entry.key != self._head_key:
                 # An append writes the record and then the head key. The event of the head key may
                 # come only with the next response.
@@ -184,7 +209,7 @@ class EtcdStore:
         self.max_bytes = options.quota_bytes // 4  # the rest is for snapshots and history
         self._options = options
         self._root = f"{options.prefix}@".encode()
-        self._head_key = self._root + b"records/head"
+        self._head_key = self._root + _HEAD
         self._link: Link | None = None
         self._watch: _Watch | None = None
         self._copies = Copies(self._when_damaged)
@@ -283,6 +308,7 @@ class EtcdStore:
         self._compacted_s = time.monotonic()
         self._watch = None
         self._lease = 0
+        self._announcement: _Announcement | None = None
 
         # A caller that only asks which log there is gives an identity that no log can have.
         head = await self._link.open(identity if _IDENTITY.fullmatch(identity) else "")
@@ -408,8 +434,16 @@ class EtcdStore:
         """
         name = b"%016x-%d" % (key, len(data))
         page = after.position // _PAGE
-        value = self._value_of_attempt(key, kind, data)
+        first = self._first_attempt
+        if first is None or first.key != key:
+            first = _Attempt(key, time.monotonic(), time.time_ns() // 1_000_000)
+            self._first_attempt = first
+
         while True:
+            # The search for a member can take seconds, and the record must not be late by as much.
+            await self._open_link.choose()
+            value = _value_now(first, kind, data)
+
             path = self._page_key(page) + name
             head = self._head_key
             # An attempt that arrives late stores no duplicate: it finds either that the record's
@@ -448,19 +482,6 @@ class EtcdStore:
             position, page = await self._find(name, page, after)
             if position:
                 return position
-
-    def _value_of_attempt(self, key: int, kind: str, data: bytes) -> bytes:
-        """Return the value to store for a record; a retry gets later times."""
-        first = self._first_attempt
-        if first is None or first.key != key:
-            first = _Attempt(key, time.monotonic(), time.time_ns() // 1_000_000)
-            self._first_attempt = first
-            record = Record(0, key, kind, data, first.wall_ms)
-        else:
-            delay_ms = int((time.monotonic() - first.began_s) * 1000)
-            record = delayed_record(Record(0, key, kind, data, first.wall_ms), delay_ms)
-
-        return _RECORD.pack(_KINDS.index(kind), record.stored_ms) + record.data
 
     async def _find(self, name: bytes, first_page: int, after: Place) -> tuple[int, int]:
         """Look for a record from `first_page` on, by the last part of its key.
@@ -517,6 +538,8 @@ class EtcdStore:
         They come from the watch, if it is open and has reached `after`. Otherwise each call reads
         from one page, and the call that reaches the end of the log starts a new watch.
         """
+        await self._answer_if_asked()
+
         watch = self._watch
         if watch is None or watch.place != after or watch.call.is_closed:
             self._stop_watching()
@@ -557,7 +580,7 @@ class EtcdStore:
             watch_id=_WATCH_ID,
         )
         call = await self._open_link.watch(request)
-        self._watch = _Watch(self._open_link, call, end, self._head_key)
+        self._watch = _Watch(self._open_link, call, end, self._root)
         return self._watch
 
     def _stop_watching(self) -> None:
@@ -704,6 +727,8 @@ class EtcdStore:
 
     async def announce(self, member: Member) -> None:
         """Show the other nodes that this node is alive: renew its lease, and write its key."""
+        self._announcement = _Announcement(member, time.monotonic())
+
         call = self._open_link.call
         # grpc-proxy drops or stalls a single renewal. So unless the watch shows that this node
         # talks directly to a member, take a new lease each time, and move the key to it.
@@ -723,7 +748,47 @@ class EtcdStore:
         """
         start = self._root + b"members/"
         entries = (await self._range(start, _end(start))).kvs
-        return [Member(*json.loads(entry.value)) for entry in entries]
+        return [_member(entry) for entry in entries]
+
+    async def __ask_for_elapsed_ms__(self, node: str) -> int:
+        """Return the log's time by another node's fresh announcement; 0 if no node answers.
+
+        The times in `members` are up to seconds old. A node that started from them would pause the
+        log's clock with its first write. A record that arrives late undoes such a pause, and leases
+        would then end early.
+        """
+        if not await self._announcements_of_others(node):
+            return 0
+
+        asked_at = await self._set(self._root + _QUESTION, b"")
+        deadline_s = time.monotonic() + _ANSWER_S
+        while time.monotonic() < deadline_s:
+            await asyncio.sleep(_ANSWER_POLL_S)
+            entries = await self._announcements_of_others(node, since=asked_at)
+            answers = [_member(entry) for entry in entries if entry.mod_revision > asked_at]
+            if answers or not entries:
+                return max((member.elapsed_ms for member in answers), default=0)
+        return 0
+
+    async def _announcements_of_others(self, node: str, since: int = 0) -> Entries:
+        start = self._root + b"members/"
+        entries = (await self._range(start, _end(start), since=since)).kvs
+        return [entry for entry in entries if _member(entry).name != node]
+
+    async def _answer_if_asked(self) -> None:
+        """Repeat this node's announcement with the present time, if a starting node has asked."""
+        watch = self._watch
+        if watch is None or not watch.is_asked:
+            return
+
+        watch.is_asked = False
+        if self._announcement is None:
+            return
+
+        member, began_s = self._announcement
+        elapsed_ms = member.elapsed_ms + int((time.monotonic() - began_s) * 1000)
+        with suppress(CommitLogError):  # the next heartbeat answers too
+            await self.announce(member._replace(elapsed_ms=elapsed_ms))
 
     async def measure_space(self) -> Space:
         """Return the space that etcd uses, and its quota.
@@ -770,6 +835,20 @@ def _put(key: bytes, value: bytes, **options: Any) -> Any:
 
 def _count(key: bytes, end: bytes = b"") -> Any:
     return pb.RequestOp(request_range=pb.RangeRequest(key=key, range_end=end, count_only=True))
+
+
+def _value_now(first: _Attempt, kind: str, data: bytes) -> bytes:
+    """Return the value to store for a record, whose times move on with any delay since `first`."""
+    record = Record(0, first.key, kind, data, first.wall_ms)
+    delay_ms = int((time.monotonic() - first.began_s) * 1000)
+    if delay_ms > _ON_TIME_MS:
+        record = delayed_record(record, delay_ms)
+
+    return _RECORD.pack(_KINDS.index(kind), record.stored_ms) + record.data
+
+
+def _member(entry: Any) -> Member:
+    return Member(*json.loads(entry.value))
 
 
 def _tag_and_size(entry: Any) -> tuple[int, int]:

@@ -1,0 +1,110 @@
+"""A node that starts beside live ones, and records that are sent late."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+
+import pytest
+from dengine_sm_etcd import _store
+from etcd_machinery import ask, one_member
+from support.polling import until_async
+
+from dengine_sm import NodeBuilder
+from dengine_sm._base.clock import ManualClock
+from dengine_sm.log import _membership
+from dengine_sm.log._records import pack_commands, unpack_commands
+from dengine_sm.log.store import Member, Place
+from dengine_sm.node._internal import core_of
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory):
+    with one_member(tmp_path_factory.mktemp("etcd")) as etcd:
+        yield etcd
+
+
+@asynccontextmanager
+async def following(store):
+    async def follow():
+        while True:
+            await ask(store.read, Place())
+
+    task = asyncio.create_task(follow())
+    try:
+        await until_async(lambda: store._watch)
+        yield
+    finally:
+        task.cancel()
+        await asyncio.wait([task])
+
+
+async def test_a_live_node_answers_without_waiting_for_its_heartbeat(member, monkeypatch):
+    monkeypatch.setattr(_store, "_ANSWER_S", 60)
+    monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
+
+    async with member.opened(prefix="/ask/") as live, member.opened(prefix="/ask/") as starting:
+        await ask(live.announce, Member("live", "", 0, 1000))
+        announced_s = time.monotonic()
+        async with following(live):
+            await asyncio.sleep(0.05)
+            age_ms = int((time.monotonic() - announced_s) * 1000)
+
+            assert await ask(starting.__ask_for_elapsed_ms__, "starting") >= 1000 + age_ms
+            assert not live._watch.call.is_closed
+
+
+async def test_an_old_announcement_is_no_answer_and_a_node_alone_asks_nobody(member, monkeypatch):
+    monkeypatch.setattr(_store, "_ANSWER_S", 0.05)
+    monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
+
+    async def questions():
+        return (await ask(store._range, b"/alone/@records/question")).count
+
+    async with member.opened(prefix="/alone/") as store:
+        await ask(store.announce, Member("killed", "", 0, 1000))
+
+        assert await ask(store.__ask_for_elapsed_ms__, "killed") == 0
+        assert await questions() == 0
+        assert await ask(store.__ask_for_elapsed_ms__, "another") == 0
+        assert await questions() == 1
+
+
+@pytest.mark.slow
+async def test_a_starting_node_does_not_lag_by_the_age_of_an_announcement(
+    member, tmp_path, monkeypatch
+):
+    """Such a lag would pause the log's clock, and a late record would undo the pause."""
+    monkeypatch.setattr(_store, "_ANSWER_S", 60)
+    monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
+    monkeypatch.setattr(_membership, "until_tick", lambda _: 600)
+
+    async with member.node(tmp_path, "live", prefix="/lag/") as live:
+        await asyncio.sleep(0.5)
+        before_ms = core_of(live).clock.elapsed_ms()
+
+        config = member.config(tmp_path, "starting", prefix="/lag/")
+        async with NodeBuilder(config).clock(ManualClock()).build() as starting:  # it stands still
+            assert core_of(starting).clock.elapsed_ms() >= before_ms - 50
+
+
+async def test_a_record_gets_its_times_after_the_search_for_a_member(member):
+    async with member.opened(prefix="/search/") as store:
+        link = store._link
+        search = link._search
+
+        async def search_slowly():
+            await asyncio.sleep(0.1)
+            return await search()
+
+        link._search = search_slowly
+        link.current.disconnect()
+        await until_async(lambda: not link.current.channel.is_connected)
+        began_ms = time.time_ns() // 1_000_000
+        data = pack_commands(1, (began_ms, 100_000), [b"command"])
+        await ask(store.append, 1, "log", data, Place())
+
+        [record] = await ask(store.read, Place())
+    assert record.stored_ms >= began_ms + 99
+    assert unpack_commands(record)[2] >= 100_099
