@@ -140,6 +140,12 @@ async def test_an_append_is_in_doubt_if_etcd_is_full_and_then_silent():
         def __init__(self):
             self.errors = [StoreUnavailableError("no leader", is_in_doubt=False), NoSpaceError()]
 
+        async def choose(self):
+            pass
+
+        async def version(self):
+            return "3.7.0"
+
         async def call(self, request):
             raise self.errors.pop()
 

@@ -176,7 +176,9 @@ class Blobs:
         return await self._repeat("download a snapshot", partial(self._read_once, blob, number))
 
     async def _read_once(self, blob: Blob, number: int) -> bytes:
-        entries = (await self._keys.range(self._key(blob.id, number))).kvs
+        # A chunk never changes, so any revision will do. Only its absence needs a current read.
+        key = self._key(blob.id, number)
+        entries = (await self._keys.range(key, since=1)).kvs or (await self._keys.range(key)).kvs
         if not entries:
             raise PurgedError(f"chunk {number} of the snapshot was deleted")
         return bytes(entries[0].value)
