@@ -38,7 +38,7 @@ import re
 import struct
 import time
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -217,6 +217,7 @@ class EtcdStore:
         self._has_deleted = False
         """Whether this store may have deleted keys since it last asked for a compaction."""
 
+        self._wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
         self._first_attempt: _Attempt | None = None
         """The first attempt to append the newest record; a node appends one record at a time."""
 
@@ -436,7 +437,7 @@ class EtcdStore:
         page = after.position // _PAGE
         first = self._first_attempt
         if first is None or first.key != key:
-            first = _Attempt(key, time.monotonic(), time.time_ns() // 1_000_000)
+            first = _Attempt(key, time.monotonic(), self._wall_ms())
             self._first_attempt = first
 
         while True:
@@ -482,6 +483,10 @@ class EtcdStore:
             position, page = await self._find(name, page, after)
             if position:
                 return position
+
+    def use_clock(self, wall_ms: Callable[[], int]) -> None:
+        """Take the time of each record from the node, because etcd has no clock to tell it."""
+        self._wall_ms = wall_ms
 
     async def _find(self, name: bytes, first_page: int, after: Place) -> tuple[int, int]:
         """Look for a record from `first_page` on, by the last part of its key.
