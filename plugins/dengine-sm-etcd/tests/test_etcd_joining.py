@@ -20,9 +20,15 @@ from dengine_sm.node._internal import core_of
 
 
 @pytest.fixture(scope="module")
-def member(tmp_path_factory):
+def only_member(tmp_path_factory):
     with one_member(tmp_path_factory.mktemp("etcd")) as etcd:
         yield etcd
+
+
+@pytest.fixture
+def member(only_member, request):
+    only_member.prefix = f"/{request.node.name}/"
+    return only_member
 
 
 @asynccontextmanager
@@ -44,7 +50,7 @@ async def test_a_live_node_answers_without_waiting_for_its_heartbeat(member, mon
     monkeypatch.setattr(_store, "_ANSWER_S", 60)
     monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
 
-    async with member.opened(prefix="/ask/") as live, member.opened(prefix="/ask/") as starting:
+    async with member.opened() as live, member.opened() as starting:
         await ask(live.announce, Member("live", "", 0, 1000))
         announced_s = time.monotonic()
         async with following(live):
@@ -60,9 +66,9 @@ async def test_an_old_announcement_is_no_answer_and_a_node_alone_asks_nobody(mem
     monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
 
     async def questions():
-        return (await ask(store._range, b"/alone/@records/question")).count
+        return (await ask(store._range, f"{member.prefix}@records/question".encode())).count
 
-    async with member.opened(prefix="/alone/") as store:
+    async with member.opened() as store:
         await ask(store.announce, Member("killed", "", 0, 1000))
 
         assert await ask(store.__ask_for_elapsed_ms__, "killed") == 0
@@ -80,17 +86,17 @@ async def test_a_starting_node_does_not_lag_by_the_age_of_an_announcement(
     monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
     monkeypatch.setattr(_membership, "until_tick", lambda _: 600)
 
-    async with member.node(tmp_path, "live", prefix="/lag/") as live:
+    async with member.node(tmp_path, "live") as live:
         await asyncio.sleep(0.5)
         before_ms = core_of(live).clock.elapsed_ms()
 
-        config = member.config(tmp_path, "starting", prefix="/lag/")
+        config = member.config(tmp_path, "starting")
         async with NodeBuilder(config).clock(ManualClock()).build() as starting:  # it stands still
             assert core_of(starting).clock.elapsed_ms() >= before_ms - 50
 
 
 async def test_a_record_gets_its_times_after_the_search_for_a_member(member):
-    async with member.opened(prefix="/search/") as store:
+    async with member.opened() as store:
         link = store._link
         search = link._search
 
