@@ -261,19 +261,6 @@ def etcd_of(version, folder):
     return program
 
 
-@pytest.mark.parametrize(
-    ("version", "fixed"),
-    [("3.4.41", ["3.4.42"]), ("3.5.27", ["3.5.28"]), ("3.6.8", ["3.6.9"])]
-    + [(one, []) for one in ("3.4.42", "3.5.28", "3.6.9", "3.7.0")],
-)
-def test_init_warns_of_an_etcd_that_can_give_a_stale_read(version, fixed, peers):
-    etcd_of(version, peers.root)
-
-    printed = cli("peers", "init", peers.url(0), env={"PATH": str(peers.root)}).output
-
-    assert re.findall(r"stale read .* use (\S+)", printed) == fixed
-
-
 def test_a_missing_etcd_says_how_to_install_it(peers):
     printed = cli("peers", "init", peers.url(0), code=3, env={"PATH": str(peers.root)}).output
 

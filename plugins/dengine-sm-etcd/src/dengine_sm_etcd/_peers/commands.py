@@ -100,7 +100,6 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     empty cluster.
     """
     from dengine_sm_etcd._peers.host import initialize
-    from dengine_sm_etcd._peers.program import program_at, program_path
 
     host = initialize(options).host
     others = " and ".join(name_of(other) for other in options.hosts if other != host)
@@ -113,10 +112,7 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     facts = {"host": host, "secret_file": str(options.secret_file), "next_steps": steps}
     text = f"wrote {options.secret_file}; {host} founds the cluster once all hosts run. Next:"
     text += f"\n{_numbered(steps)}"
-
-    if warning := program_at(program_path()).warning:
-        text += f"\nwarning: {warning}"
-    _print(as_json, {**facts, "warning": warning}, text)
+    _print(as_json, facts, text)
 
 
 @peers.command(epilog=_example('dengine-sm peers found "$LOG" 3fa9c1d07b52'))

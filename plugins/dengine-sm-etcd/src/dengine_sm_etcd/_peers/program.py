@@ -25,8 +25,6 @@ from dengine_sm_etcd._peers.secret import PemFiles
 
 _OLDEST = 3, 4, 23
 _CORRUPTING = {(3, 5, 0), (3, 5, 1), (3, 5, 2)}
-_FRESH_READS_FROM = {4: 42, 5: 28, 6: 9}
-"""By minor release, the first patch that gives no stale read after its process was paused."""
 _UPGRADES_FROM = {5: 26, 6: 11}
 """By minor release, the oldest patch from which etcd supports an upgrade to the next one."""
 _SEPARATES_HTTP_FROM = {4: 25, 5: 8}
@@ -58,19 +56,6 @@ class Program(NamedTuple):
     def minor(self) -> int:
         """The second number of the version."""
         return self.version[1]
-
-    @property
-    def warning(self) -> str:
-        """What an operator should know about this release; empty if it has no known fault."""
-        patch = self.version[2]
-        fixed = _FRESH_READS_FROM.get(self.minor, 0)
-        if patch >= fixed:
-            return ""
-        return (
-            f"{self.path} is etcd 3.{self.minor}.{patch}, which can give a stale read after its "
-            f"process was paused. For production, use 3.{self.minor}.{fixed} or a later patch "
-            "from https://etcd.io"
-        )
 
     def require_for(self, data: Path, minor: int | None) -> None:
         """Raise `ConfigError` if this etcd is more than one minor release from a directory's.
