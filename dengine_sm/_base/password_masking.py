@@ -205,8 +205,14 @@ def is_secret_name(name: str) -> bool:
 
 def masked_urls(text: str) -> str:
     """Return text without the credentials in its URLs and connection strings."""
-    text = re.sub(_ESCAPED_USER_INFO, rf"\1{MASK}", re.sub(_USER_INFO, rf"\1\2{MASK}", text))
-    return re.sub(_PARAMETER, rf"\1{MASK}", text)
+    # Looking for the sign that a pattern needs is much faster than trying the pattern.
+    if "@" in text and ":" in text:
+        text = re.sub(_USER_INFO, rf"\1\2{MASK}", text)
+    if "%40" in text:
+        text = re.sub(_ESCAPED_USER_INFO, rf"\1{MASK}", text)
+    if "=" in text:
+        text = re.sub(_PARAMETER, rf"\1{MASK}", text)
+    return text
 
 
 def masked_command(text: str) -> str:

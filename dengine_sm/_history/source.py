@@ -91,6 +91,13 @@ class SupportsHoles(Protocol):
         """Return the log ids in `starts` from which the log has no gap up to the index `last`."""
 
 
+class SupportsSkim(Protocol):
+    """A `Source` that finds the end of its log without decoding every entry."""
+
+    def skim(self, start: LogId) -> Iterator[EntryBlock]:
+        """Yield some of the entries of `blocks`, which include the last one."""
+
+
 class SupportsOptions(Protocol):
     """A `Source` that knows the names of the plugin's options."""
 
@@ -137,6 +144,21 @@ class LogRange:
             f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
             "are left out, but some may have been made before that time: the clock was ahead. "
             "To include them, name a position"
+        )
+
+    @property
+    def snapshot_index(self) -> int:
+        """The log index after which the range's entries begin."""
+        return self.snapshot.metadata.last_included.index if self.snapshot else 0
+
+    def between(self, first: int, last: int) -> LogRange:
+        """Return a part of this range, from the same snapshot; its positions have no times."""
+        return attrs.evolve(
+            self,
+            blocks=lambda: _up_to(self.blocks(), last) if last > self.snapshot_index else iter(()),
+            first=LogPosition(first, 0),
+            last=LogPosition(last, 0),
+            is_present=self.is_present and last == self.last.index,
         )
 
     def read_options(self) -> NotedOptions:
@@ -293,6 +315,9 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
             return False
         return time_ms > moment.time_ms if moment.time_ms is not None else index > moment.index  # type: ignore[operator]  # one is set
 
+    skimming = offered(source, SupportsSkim) if moment is None else None
+    read = source.blocks if skimming is None else skimming.skim
+
     for start in reversed(starts):
         latest = start.index, source.time_at(start)
         is_undated = moment and moment.time_ms is not None and start.index and not latest[1]
@@ -300,7 +325,7 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
             continue
 
         # Nothing after the wanted position is read, because that part of the log may be damaged.
-        for block in () if moment and moment.index == start.index else source.blocks(start):
+        for block in () if moment and moment.index == start.index else read(start):
             if not has_passed(block.last_id.index, block.times[-1][0]):
                 latest = block.last_id.index, block.times[-1][0]
                 if moment and moment.index == latest[0]:
@@ -316,15 +341,25 @@ def _position(source: Source, starts: list[LogId], moment: Moment | None) -> Log
     return None
 
 
+def position_at(source: Source, moment: Moment) -> LogPosition | None:
+    """Return the last position at or before `moment`; None if the history begins after it."""
+    with read_errors():
+        return _position(source, source.starts(), moment)
+
+
 def _blocks(source: Source, start: LogId, last: int) -> Iterator[EntryBlock]:
     if start.index == last:
         return
     with read_errors():
-        for block in source.blocks(start):
-            yield EntryBlock.of(block[: last + 1 - block.first_index])
-            if block.last_id.index >= last:
-                return
-        raise PurgedError(f"the log ends before position {last}")
+        yield from _up_to(source.blocks(start), last)
+
+
+def _up_to(blocks: Iterator[EntryBlock], last: int) -> Iterator[EntryBlock]:
+    for block in blocks:
+        yield EntryBlock.of(block[: last + 1 - block.first_index])
+        if block.last_id.index >= last:
+            return
+    raise PurgedError(f"the log ends before position {last}")
 
 
 @contextmanager
@@ -378,8 +413,14 @@ class InDirectory:
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after the log id `start`; `is_copied` decides up to which entry."""
-        tail = Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
-        return tail.read()
+        return self._tail(start).read()
+
+    def skim(self, start: LogId) -> Iterator[EntryBlock]:
+        """Yield the last entries of each file of the log, after the log id `start`."""
+        return self._tail(start).skim()
+
+    def _tail(self, start: LogId) -> Tail:
+        return Tail(self._log, start) if self._is_copied else tail_of(self._log.parent, start)
 
     def options_at(self, index: int) -> NotedOptions:
         """Return the options that the directory has noted."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from datetime import tzinfo
-from itertools import chain
-from pathlib import Path
-from typing import Any, TypeAlias
+from functools import partial
+from typing import Any, Protocol, TypeAlias
 
 import attrs
 import click
@@ -19,11 +18,14 @@ from dengine_sm._base.password_masking import masked_command, masked_urls
 from dengine_sm._base.points_in_time import Moment, shown
 from dengine_sm._history.source import OLDEST, LogRange
 from dengine_sm.cli._app import command
-from dengine_sm.cli._history_options import moment_option, past_options, read_range
+from dengine_sm.cli._history_options import moment_option, past_options, position_in, read_range
+from dengine_sm.cli._history_steps import read_backwards
 from dengine_sm.cli._node_client import Ask
-from dengine_sm.cli._output import print_json, progress_display
+from dengine_sm.cli._output import print_json, progress_bar, progress_display
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._terminal import terminal_of
+from dengine_sm.contract import Entry
+from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError
 from dengine_sm.kv import _commands as kv
 from dengine_sm.log._envelopes import Envelope
@@ -35,6 +37,8 @@ from dengine_sm.snapshots import sessions_in
 Json: TypeAlias = dict[str, Any]
 Found: TypeAlias = tuple[int, int, Json]
 """A commit's log index, its time in milliseconds, and its description as JSON."""
+Report: TypeAlias = Callable[[int], object]
+"""A progress callback, which gets the size in bytes of each part that was read."""
 
 _SHOWN_CHARACTERS = 200
 _KV_NAMES = {
@@ -106,7 +110,11 @@ def history(
     differ after the commit. --field takes the stored name of a field, and shows up to 20 changes of
     each call. --all adds the reports of tasks, sessions and background conversions. --json has
     `position_before` and the changed rows; it escapes unprintable characters, and does not truncate
-    values. TMPDIR needs room for a copy of the state.
+    values.
+
+    It reads the history backwards, a snapshot at a time, until it has enough commits. So it does
+    not notice damage in the older history; `verify` does. TMPDIR needs room for a copy of the
+    state.
 
     For a key-value store, it shows the proposed commands without their values or outcomes. For a
     custom machine, it shows each command as text with escapes, and marks a retry in a session. Its
@@ -121,24 +129,22 @@ def history(
     """
     filters = _Filters(**chosen)
     zone = (since or until or Moment()).zone
-    with read_range(ask, _before(since), until) as (log_range, scratch):
-        _explain(log_range, since, until)
-        with progress_display() as progress:
-            task = progress.add_task("reading", total=None)
-            commits = _commits(
-                log_range, scratch, filters, lambda size: progress.advance(task, size)
-            )
-            if not limit:
-                if terminal_of(sys.stdout):
-                    progress.live.stop()  # the printed commits show the progress instead
-                _print(commits, zone, as_json)
-                return
-            newest = [*deque(commits, limit + 1)]
-
+    if limit:
+        newest = _newest(ask, since, until, filters, limit + 1)
         if len(newest) > limit:
             _note(f"these are the newest {limit} commits that match; --limit 0 lists all")
 
         _print(newest[-limit:], zone, as_json)
+        return
+
+    with read_range(ask, _before(since), until) as (log_range, _):
+        _explain(log_range, since, until)
+        commits = _commits(log_range, filters)
+        with progress_display() as progress:
+            task = progress.add_task("reading", total=None)
+            if terminal_of(sys.stdout):
+                progress.live.stop()  # the printed commits show the progress instead
+            _print(_all(commits, log_range, partial(progress.advance, task)), zone, as_json)
 
 
 def _note(text: str) -> None:
@@ -177,41 +183,94 @@ def _is_after(first: int | None, second: int | None) -> bool:
 # Reading
 
 
-def _commits(
-    log_range: LogRange, scratch: Path, filters: _Filters, report: Callable[[int], object]
-) -> Iterator[Found]:
-    if log_range.data_name is not None:
-        from dengine_sm.application._hosted.admin.past_rows import described_commits
+class _Commits(Protocol):
+    """Describes the matching commits after the first position of each log range that it gets."""
+
+    refusal: ConfigError | None
+    """The error for a filter that fits nothing in the ranges that were read so far."""
+
+    def all_in(self, log_range: LogRange, report: Report) -> Iterator[Found]:
+        """Yield the commits of a range."""
+
+    def newest_in(self, log_range: LogRange, count: int, report: Report) -> list[Found]:
+        """Return the last `count` commits of a range."""
+
+
+def _all(commits: _Commits, log_range: LogRange, report: Report) -> Iterator[Found]:
+    yield from commits.all_in(log_range, report)
+    if commits.refusal:
+        raise commits.refusal
+
+
+def _newest(
+    ask: Ask, since: Moment | None, until: Moment | None, filters: _Filters, count: int
+) -> list[Found]:
+    """Return the last `count` matching commits, and read no more history than they need."""
+    found: list[Found] = []
+    with read_range(ask, None, until) as (newest, _):
+        newest = attrs.evolve(newest, first=position_in(ask, newest, _before(since)))
+        _explain(newest, since, until)
+        commits = _commits(newest, filters)
+
+        def read(part: LogRange) -> bool:
+            with progress_bar("reading") as report:
+                found[:0] = commits.newest_in(part, count - len(found), report)
+            return len(found) == count and not commits.refusal
+
+        # The first step allows for entries that are not listed, such as the node's maintenance.
+        read_backwards(ask, newest, _before(since), 2 * count, read)
+
+    if commits.refusal:
+        raise commits.refusal
+    return found
+
+
+def _commits(newest: LogRange, filters: _Filters) -> _Commits:
+    """Return the reader for a history's kind of machine, or refuse filters that do not apply."""
+    if newest.data_name is not None:
+        from dengine_sm.application._hosted.admin.past_commits import PastCommits
 
         if filters.key is not None and filters.field is None:
             raise click.UsageError("--key: expected --field as well")
-        yield from described_commits(log_range, scratch, report, attrs.asdict(filters))
-        return
+        return PastCommits(newest, attrs.asdict(filters))
 
-    is_kv = log_range.is_key_value
+    is_kv = newest.is_key_value
     if filters.field is not None or (not is_kv and (filters.commands or filters.key is not None)):
         problem = "--field needs a Machine" if is_kv else "only --since and --until can filter it"
-        raise ConfigError(f"the data has the format {log_range.format!r}: {problem}")
-    if not is_kv:
-        yield from _of_custom_machine(log_range, filters, report)
-        return
+        raise ConfigError(f"the data has the format {newest.format!r}: {problem}")
+    return _Commands(_of_key_value_store if is_kv else _of_custom_machine, filters)
 
-    for entry in chain.from_iterable(log_range.blocks()):
-        report(len(entry.data))
-        if entry.index > log_range.first.index and (entry.data or filters.has_upkeep):
-            calls = _kv_calls(entry.data, filters)
-            if calls is not None:
+
+@attrs.define
+class _Commands:
+    """The `_Commits` of a machine whose log has its commands, so that no state is needed."""
+
+    _describe: Callable[[LogRange, _Filters, Report], Iterator[Found]]
+    _filters: _Filters
+    refusal: ConfigError | None = None
+
+    def all_in(self, log_range: LogRange, report: Report) -> Iterator[Found]:
+        return self._describe(log_range, self._filters, report)
+
+    def newest_in(self, log_range: LogRange, count: int, report: Report) -> list[Found]:
+        return [*deque(self.all_in(log_range, report), count)]
+
+
+def _of_key_value_store(log_range: LogRange, filters: _Filters, report: Report) -> Iterator[Found]:
+    for block in log_range.blocks():
+        report(sum(map(len, block.payloads)))
+        for entry in _wanted(block, log_range):
+            is_shown = entry.data or filters.has_upkeep
+            if is_shown and (calls := _kv_calls(entry.data, filters)) is not None:
                 yield entry.index, entry.time_ms, {"bytes": len(entry.data), "calls": calls}
 
 
-def _of_custom_machine(
-    log_range: LogRange, filters: _Filters, report: Callable[[int], object]
-) -> Iterator[Found]:
+def _of_custom_machine(log_range: LogRange, filters: _Filters, report: Report) -> Iterator[Found]:
     table = SessionTable(sessions_in(log_range.snapshot.directory) if log_range.snapshot else b"")
     for block in log_range.blocks():
         report(sum(map(len, block.payloads)))
         kinds = {offset: kind for offset, _, _, kind in table.admit(block)[1]}
-        for offset, entry in enumerate(block):
+        for entry in _wanted(block, log_range):
             data = entry.data
             facts = Json()
             if type(data) is Envelope:
@@ -219,17 +278,21 @@ def _of_custom_machine(
                 facts["session"] = {
                     "id": str(session_id),
                     "sequence": sequence,
-                    "entry": kinds[offset],
+                    "entry": kinds[entry.index - block.first_index],
                 }
             else:
                 if change := change_in(data):
                     facts["version"] = {"old": change.old, "new": change.new}
                 data = unescape(data)
 
-            is_shown = data or filters.has_upkeep or "version" in facts
-            if entry.index > log_range.first.index and is_shown:
+            if data or filters.has_upkeep or "version" in facts:
                 facts |= {"bytes": len(data), "calls": [], **_shown_command(data)}
                 yield entry.index, entry.time_ms, facts
+
+
+def _wanted(block: EntryBlock, log_range: LogRange) -> Sequence[Entry]:
+    """Return the entries of a block that follow the first position of its range."""
+    return block[max(0, log_range.first.index + 1 - block.first_index) :]
 
 
 def _shown_command(data: bytes) -> Json:

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import logging
 import threading
+from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from itertools import chain
+from os import SEEK_CUR
 from pathlib import Path
 from typing import IO, NamedTuple, TypeAlias
 
@@ -81,6 +83,41 @@ def read_rows(directory: Path) -> Generator[Block, None, None]:
     path = directory / SNAPSHOT_FILE
     with closing(read_blocks(path)) as blocks:
         yield from _rows_in(blocks, path)
+
+
+class SnapshotBlocks:
+    """Reads single blocks of a verified snapshot."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / SNAPSHOT_FILE
+        self._first_keys: dict[int, bytes] = {}
+        self._places: list[tuple[int, int]] = []
+        """The offset and the size of each block."""
+
+        # The file stays open, because a running node may delete the snapshot.
+        self._file = open(self._path, "rb", buffering=0)  # noqa: SIM115 - `close` closes it
+        while size := int.from_bytes(self._file.read(4), "big"):
+            self._places.append((self._file.tell(), size))
+            self._file.seek(size, SEEK_CUR)
+
+    def number_for(self, key: bytes) -> int:
+        """Return the number of the only block that can have a key, from 0 on."""
+        return bisect_right(range(1, len(self._places)), key, key=self._first_key)
+
+    def read(self, number: int) -> Block:
+        """Return the keys and the values of a block."""
+        offset, size = self._places[number]
+        self._file.seek(offset)
+        return next(_rows_in([self._file.read(size)], self._path))
+
+    def close(self) -> None:
+        """Close the snapshot's file."""
+        self._file.close()
+
+    def _first_key(self, number: int) -> bytes:
+        if number not in self._first_keys:
+            self._first_keys[number] = self.read(number)[0][0]
+        return self._first_keys[number]
 
 
 def read_archived_rows(archive: IO[bytes]) -> Iterator[Block]:

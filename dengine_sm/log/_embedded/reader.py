@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Generator, Iterator
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from io import FileIO
 from pathlib import Path
@@ -87,10 +88,16 @@ class Tail:
         head there, the log was replaced, as by a restored copy.
         """
         self._segment: Segment | None = None
+        self._skims = False
 
     def has_news(self) -> bool:
         """Tell whether the file SYNCED has changed since the last `read`; True before the first."""
         return self._synced.read() != self._seen
+
+    def skim(self) -> Iterator[EntryBlock]:
+        """Do what `read` does, but yield only the last entries of each file, to find the end."""
+        self._skims = True
+        return self.read()
 
     def read(self, after: int = 0) -> Generator[EntryBlock, None, None]:
         """Yield the entries that are new since the last call, at least all acknowledged ones.
@@ -202,9 +209,13 @@ class Tail:
                 end = os.fstat(fd).st_size if end is None else end
                 if end < base or os.pread(fd, len(head), head_offset) != head:
                     raise PurgedError("the log was replaced")
-                frames = self._passing(segment, fd, end)
-                first_index = max(after, self.index) + 1
-                yield from decode_frames(fd, segment, frames, segment.next_index, first_index)
+                frames: Iterable[Frame] = self._passing(segment, fd, end)
+                index = segment.next_index
+                if self._skims:
+                    frames = deque((frame for frame in frames if frame[1]), 1)
+                    index = segment.next_index - sum(count for _, count, _ in frames)
+
+                yield from decode_frames(fd, segment, frames, index, max(after, self.index) + 1)
         except OSError:
             with storage_errors(segment.path, "read"):
                 raise

@@ -1,4 +1,4 @@
-"""An application's rows at a past time, for `dump`, `export`, `history`, `plan` and `restore`."""
+"""An application's rows at a past time, for `dump`, `export`, `plan` and `restore`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ import attrs
 from dengine_sm._history.replay import Report, replay
 from dengine_sm._history.source import LogRange
 from dengine_sm.application import Application, Machine
-from dengine_sm.application._hosted.admin.past_marks import all_marks, later_marks
+from dengine_sm.application._hosted.admin.past_marks import later_marks
 from dengine_sm.application._inspect import dump
-from dengine_sm.application._inspect.history import History
 from dengine_sm.application._model import schema_reader
 from dengine_sm.application._model.marks import store_marks
 from dengine_sm.application._runtime import effects
@@ -33,6 +32,7 @@ class NeedsCodeError(ConfigError):
     """The state depends on logged calls, which only the application's code can replay."""
 
 
+_WITHOUT_DURABILITY = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
 _OLD_CALLS = (
     "this part of the history has the calls of release 6286cdb, which need the application's "
     "code; choose a later point in time, or use 'dengine-sm restore --until'"
@@ -49,7 +49,7 @@ class PastRows:
         self._database = database
         self._report = report
         database.executescript(
-            "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
+            f"{_WITHOUT_DURABILITY}"
             "CREATE TABLE rows (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID"
         )
 
@@ -74,8 +74,7 @@ class PastRows:
 
     async def apply_snapshot_from_file(self, metadata: SnapshotMetadata, path: Path) -> None:
         """Copy the rows of a snapshot."""
-        if not has_rows(path):
-            raise NeedsCodeError(_OLD_CALLS)
+        require_rows(path)
         for keys, values in read_rows(path):
             self.write(dict(zip(keys, values, strict=True)))
             self._report(sum(map(len, keys + values)))
@@ -95,26 +94,41 @@ class PastRows:
         yield from effects.commits(self, self.write, chunk)
         self._report(sum(len(entry.data) for entry in chunk))
 
-    def require_complete(self) -> None:
-        """Raise `NeedsCodeError` if the rows are incomplete because of entries in the old format.
 
-        Such entries hold calls, which only the application's code can run, so they were skipped.
-        The first entry in the new format holds all rows, and so makes up for them.
-        """
-        progress = effects.Progress.unpack(self.get(STATE))
-        if progress.has_old_entries and not progress.base:
-            raise NeedsCodeError(_OLD_CALLS)
+def require_rows(snapshot: Path) -> None:
+    """Raise `NeedsCodeError` if the snapshot in a directory has the old format, without rows."""
+    if not has_rows(snapshot):
+        raise NeedsCodeError(_OLD_CALLS)
+
+
+def require_complete(rows: Rows) -> None:
+    """Raise `NeedsCodeError` if the rows are incomplete because of entries in the old format.
+
+    Such entries hold calls, which only the application's code can run, so they were skipped. The
+    first entry in the new format holds all rows, and so makes up for them.
+    """
+    progress = effects.Progress.unpack(rows.get(STATE))
+    if progress.has_old_entries and not progress.base:
+        raise NeedsCodeError(_OLD_CALLS)
+
+
+@contextmanager
+def scratch_database(scratch: Path) -> Iterator[sqlite3.Connection]:
+    """Yield an empty database for a copy of the rows, whose file is in the directory `scratch`."""
+    try:
+        with closing(sqlite3.connect(scratch / "rows")) as database:
+            database.executescript(_WITHOUT_DURABILITY)
+            yield database
+    except sqlite3.Error as exc:
+        message = f"{scratch}: cannot keep a copy of the rows: {exc}"
+        raise StorageError(message, path=scratch) from exc
 
 
 @contextmanager
 def empty_rows(scratch: Path, report: Report) -> Iterator[PastRows]:
     """Yield an empty `PastRows`, whose SQLite file is in the directory `scratch`."""
-    try:
-        with closing(sqlite3.connect(scratch / "rows")) as database:
-            yield PastRows(database, report)
-    except sqlite3.Error as exc:
-        message = f"{scratch}: cannot keep a copy of the rows: {exc}"
-        raise StorageError(message, path=scratch) from exc
+    with scratch_database(scratch) as database:
+        yield PastRows(database, report)
 
 
 @contextmanager
@@ -149,7 +163,7 @@ def rows_at(
             stored = stack.enter_context(empty_rows(scratch, report))
             try:
                 replay(stored, log_range.snapshot, log_range.blocks())
-                stored.require_complete()
+                require_complete(stored)
                 rows: Rows = stored
             except NeedsCodeError:
                 if application is None:
@@ -185,24 +199,6 @@ def dump_lines(
             yield from dump.dump(scope, prefix)
 
 
-def described_commits(
-    log_range: LogRange, scratch: Path, report: Report, filters: Mapping[str, Any]
-) -> Iterator[tuple[int, int, dict[str, Any]]]:
-    """Yield the log index, the time and a description of each matching commit in a log range.
-
-    `filters` holds the keyword arguments of `History`, which decide which commits match.
-    """
-    with empty_rows(scratch, report) as rows:
-        replay(rows, log_range.snapshot, ())
-        reader = History(rows, marks=all_marks(log_range), **filters)
-        for entry, effect in chain.from_iterable(map(rows.commits, log_range.blocks())):
-            if entry.index > log_range.first.index and (facts := reader.describe(effect)):
-                yield entry.index, entry.time_ms, facts
-
-        rows.require_complete()
-        reader.check_field()
-
-
 def pending_after(
     log_range: LogRange, timers: Sequence[str], scratch: Path, report: Report
 ) -> tuple[LogRange, dict[str, list[dict[str, Any]]]]:
@@ -213,7 +209,7 @@ def pending_after(
     """
     with empty_rows(scratch, report) as rows:
         replay(rows, log_range.snapshot, log_range.blocks())
-        rows.require_complete()
+        require_complete(rows)
 
         try:
             added = [admin.cancelling(rows, timers)] if timers else []
