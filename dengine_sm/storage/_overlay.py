@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from heapq import merge
 from itertools import islice
-from typing import Any
+from typing import Any, Protocol
 from weakref import ref
 
 from sortedcontainers import SortedList
@@ -13,6 +14,19 @@ from sortedcontainers import SortedList
 from dengine_sm.storage._rows import Rows
 
 _ABSENT: Any = object()
+
+
+class Deferred(Protocol):
+    """Postponed writes, which may grow by more of their kind."""
+
+    def __call__(self) -> None:
+        """Make the writes."""
+
+    def __len__(self) -> int:
+        """Return the number of writes."""
+
+    def cut(self, size: int) -> None:
+        """Forget all but the first `size` writes."""
 
 
 class Patched:
@@ -90,14 +104,18 @@ class Overlay(Patched):
         """
         self.released: Iterable[bytes] = ()
         """The keys that were written in the savepoint that was released last."""
-        self.deferred: dict[bytes, Callable[[], None]] = {}
-        """Functions that make postponed writes, by a name. `settle` runs them, and a rollback drops
-        them.
+        self.deferred: dict[bytes, Deferred] = {}
+        """Postponed writes, by a name. `settle` makes them, and a rollback drops those of its
+        savepoint.
 
         For example, a table collects a command's new index entries here, to write them together.
         Code that postpones a write must call `settle` before it reads the rows that the write
         changes.
         """
+        self.is_in_batch = False
+        """Whether deferred writes wait beyond the outermost savepoint; see `batch`."""
+        self._carried: list[tuple[bytes, Deferred, int]] = []
+        """The name, the object and the length of what was deferred when that savepoint began."""
         self._pins: dict[ref[Pinned], dict[bytes, bytes | None]] = {}
 
     def get(self, key: bytes) -> bytes | None:
@@ -151,16 +169,33 @@ class Overlay(Patched):
             self.deferred[name]()
             del self.deferred[name]
 
+    @contextmanager
+    def batch(self) -> Iterator[None]:
+        """Let deferred writes wait from one outermost savepoint to the next, until the block ends.
+
+        If the block raises, the caller has to discard the changes.
+        """
+        self.is_in_batch = True
+        try:
+            yield
+        finally:
+            self.is_in_batch = False
+            self._carried = []
+
+        self.settle()
+
     def savepoint(self) -> int:
         """Begin a savepoint; return its depth, from 1 on, to pass to `release` or `rollback`."""
-        if self.deferred:
+        if self.is_in_batch and len(self._undo) == 1:
+            self._carried = [(name, writes, len(writes)) for name, writes in self.deferred.items()]
+        elif self.deferred:
             self.settle()
         self._undo.append({})
         return len(self._undo) - 1
 
     def release(self, savepoint: int) -> None:
         """End a savepoint, and keep its changes."""
-        if self.deferred:
+        if self.deferred and not (self.is_in_batch and savepoint == 1):
             self.settle()
         undo = self._undo
         self.released = undo[savepoint]
@@ -173,6 +208,11 @@ class Overlay(Patched):
     def rollback(self, savepoint: int) -> None:
         """End a savepoint, and drop its changes."""
         self.deferred.clear()
+        # The writes of earlier savepoints wait again. If this one has made them, that is undone.
+        for name, writes, size in self._carried if savepoint == 1 else ():
+            writes.cut(size)
+            self.deferred[name] = writes
+
         while len(self._undo) > savepoint:
             for key, old in self._undo.pop().items():
                 self._order = None

@@ -21,7 +21,7 @@ from itertools import chain, filterfalse, pairwise, repeat
 from struct import Struct
 from typing import TypeAlias
 
-from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.codec import decode_any, decode_prefix, encode
 from dengine_sm.application._containers.layout import encode_strings
 from dengine_sm.application._containers.spans import END
 from dengine_sm.errors import CorruptionError
@@ -42,9 +42,8 @@ _number = Struct(">q").pack
 GROWS_AS_RELEASED = ContextVar("grows_as_released", default=False)
 """Whether trees grow as in release 0.3.0: entry by entry, and with full pages cut in halves.
 
-It is set where a tree's rows have to equal, byte for byte, those that 0.3.0 wrote. One case is the
-replay of a log or snapshot in the old format `machine NAME/1`. The other is the conformance kit's
-comparison of a command's rows with those in an earlier log.
+It is set for the replay of a log or snapshot in the old format `machine NAME/1`, where a tree's
+rows have to equal, byte for byte, those that 0.3.0 wrote.
 """
 
 _Page: TypeAlias = tuple[list[bytes], list[int]]
@@ -74,7 +73,7 @@ class Tree:
         prefix: the start of the keys of its rows.
         get: reads a row.
         changes: receives the rows to write; reads look here first.
-        fail: receives the error for a missing page, and returns the one to raise.
+        fail: receives the error for a missing or damaged page, and returns the one to raise.
     """
 
     __slots__ = ("_changes", "_fail", "_get", "_prefix")
@@ -99,10 +98,16 @@ class Tree:
         """Return the page with this number, as its row's bytes and in decoded form."""
         key = self._prefix + _number(number)
         if row := self._changes[key] if key in self._changes else self._get(key):
-            return row, _pages.get(row) or _cached(row, decode_prefix(row))
+            return row, _pages.get(row) or self._decoded(number, row)
         if number == _ROOT:
             return b"", ([], [])
         raise self._fail(CorruptionError(f"page {number} of {self._prefix!r} is missing"))
+
+    def _decoded(self, number: int, row: bytes) -> _Page:
+        try:
+            return _cached(row, decode_any(row))
+        except ValueError as exc:
+            raise self._fail(CorruptionError(f"page {number} of {self._prefix!r}: {exc}")) from exc
 
     def _set(self, number: int, row: bytes | None) -> None:
         self._changes[self._prefix + _number(number)] = row
@@ -355,25 +360,44 @@ class Tree:
 
 
 class Additions(list[bytes]):
-    """The entries that a command has added to a tree, and that are not in the tree's pages yet.
+    """The entries that commands have added to a tree, and that are not in the tree's pages yet.
 
-    They wait in `Overlay.deferred` under the tree's prefix. A command that adds many rows thus
+    They wait in `Overlay.deferred` under the tree's prefix. A batch that adds many rows thus
     writes each leaf once, and not once for each entry.
     """
 
-    __slots__ = ("_compared", "_highest", "_prefix", "_rows")
+    __slots__ = ("_compared", "_highest", "_listed", "_prefix", "_rows", "_starts")
 
     def __init__(self, rows: Overlay, prefix: bytes) -> None:
         self._rows = rows
         self._prefix = prefix
         self._highest = b""
         self._compared = 0
+        self._starts: set[bytes] = set()
+        self._listed = 0
 
     def highest(self) -> bytes:
         """Return the highest waiting entry; a later call compares only the entries added since."""
         self._highest = max([self._highest, *self[self._compared :]])
         self._compared = len(self)
         return self._highest
+
+    def may_have(self, start: bytes, start_of: Callable[[bytes], bytes]) -> bool:
+        """Tell whether `start_of` gives `start` for a waiting entry, or for one that was cut.
+
+        A later call looks only at the entries added since, so `start_of` must stay the same.
+        """
+        self._starts.update(map(start_of, self[self._listed :]))
+        self._listed = len(self)
+        return start in self._starts
+
+    def cut(self, size: int) -> None:
+        """Forget all but the first `size` entries."""
+        del self[size:]
+        self._listed = min(self._listed, size)
+        if self._compared > size:
+            self._highest = b""
+            self._compared = 0
 
     def __call__(self) -> None:
         """Add the entries to the tree."""
