@@ -52,6 +52,11 @@ _Step: TypeAlias = tuple[int, list[bytes], list[int], int]
 
 _CACHED_PAGES = 4096
 _LONGEST_CACHED = 1024
+_MANY_ENTRIES = 16
+"""A tree that adds more entries than this at once keeps its leaves out of the cache.
+
+Few of these leaves are read again soon, and they would displace the inner pages.
+"""
 _pages: dict[bytes, _Page] = {}
 """A cache of decoded pages, by the bytes of their rows. All trees and threads share these pages, so
 no page may be changed in place.
@@ -76,7 +81,7 @@ class Tree:
         fail: receives the error for a missing or damaged page, and returns the one to raise.
     """
 
-    __slots__ = ("_changes", "_fail", "_get", "_prefix")
+    __slots__ = ("_caches_leaves", "_changes", "_fail", "_get", "_prefix")
 
     def __init__(
         self,
@@ -89,6 +94,7 @@ class Tree:
         self._get = get
         self._changes = changes
         self._fail = fail
+        self._caches_leaves = True
 
     def _row(self, number: int) -> bytes | None:
         key = self._prefix + _number(number)
@@ -105,9 +111,10 @@ class Tree:
 
     def _decoded(self, number: int, row: bytes) -> _Page:
         try:
-            return _cached(row, decode_any(row))
+            page: _Page = decode_any(row)
         except ValueError as exc:
             raise self._fail(CorruptionError(f"page {number} of {self._prefix!r}: {exc}")) from exc
+        return _cached(row, page) if page[1] or self._caches_leaves else page
 
     def _set(self, number: int, row: bytes | None) -> None:
         self._changes[self._prefix + _number(number)] = row
@@ -115,7 +122,8 @@ class Tree:
     def _store(self, number: int, page: _Page) -> None:
         row = b"\x82" + encode_strings(page[0]) + (encode(page[1]) if page[1] else b"\x80")
         self._changes[self._prefix + _number(number)] = row
-        _cached(row, page)
+        if page[1] or self._caches_leaves:
+            _cached(row, page)
 
     def span(self) -> tuple[int, int]:
         """Return `(start, stop)` such that the tree's rows are all numbered within that range.
@@ -138,6 +146,7 @@ class Tree:
 
     def add(self, *entries: bytes) -> None:
         """Add the entries that are not there yet; each page is written at most once."""
+        self._caches_leaves = len(entries) <= _MANY_ENTRIES
         bounds, numbers = self._merge(_ROOT, sorted(entries))
         while numbers:
             bounds, numbers = self._split(_ROOT, bounds, numbers)
