@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from datetime import tzinfo
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -213,7 +214,9 @@ def _newest(
         commits = _commits(newest, filters)
 
         def read(part: LogRange) -> bool:
-            with progress_bar("reading") as report:
+            # Only a terminal shows the bar, whose library takes long to import.
+            bar = progress_bar("reading") if terminal_of(sys.stderr) else nullcontext(int)
+            with bar as report:
                 found[:0] = commits.newest_in(part, count - len(found), report)
             return len(found) == count and not commits.refusal
 
