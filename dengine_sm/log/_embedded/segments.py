@@ -284,36 +284,37 @@ def decode_frames(
         index: the index of the first entry in the frames.
         first_index: earlier entries are skipped.
     """
-    block = None
+    times: list[tuple[int, int]] = []
+    payloads: list[bytes] = []
     block_offset = 0
     for offset, count, payload in frames:
-        skip_count = max(0, first_index - index)
-        index += count
+        skip_count = first_index - index if first_index > index else 0
         if skip_count >= count:
+            index += count
             continue
 
-        time_ms, elapsed_ms, parts, *envelopes = decode_prefix(payload)
-        commands = [part if type(part) is bytes else _join(fd, segment, part) for part in parts]
+        time_ms, elapsed_ms, commands, *envelopes = decode_prefix(payload)
+        for position, part in enumerate(commands):
+            if type(part) is not bytes:
+                commands[position] = _join(fd, segment, part)
         if envelopes or skip_count:
             commands = with_envelopes(commands, *envelopes)[skip_count:]
 
-        times = [(time_ms, elapsed_ms)] * len(commands)
-        entries = EntryBlock(index - len(commands), segment.term, times, commands)
-        if (
-            block
-            and len(block) + count <= MAX_BATCH_COMMANDS
-            and offset - block_offset < _BLOCK_BYTES
+        if payloads and (
+            len(payloads) + count > MAX_BATCH_COMMANDS or offset - block_offset >= _BLOCK_BYTES
         ):
-            block.extend(entries)
-            continue
+            yield EntryBlock(index - len(payloads), segment.term, times, payloads)
+            times = []
+            payloads = []
 
-        if block:
-            yield block
-        block = entries
-        block_offset = offset
+        if not payloads:
+            block_offset = offset
+        times += [(time_ms, elapsed_ms)] * len(commands)
+        payloads += commands
+        index += count
 
-    if block:
-        yield block
+    if payloads:
+        yield EntryBlock(index - len(payloads), segment.term, times, payloads)
 
 
 def _join(fd: int, segment: Segment, offsets: list[int]) -> bytes:
