@@ -142,16 +142,32 @@ def _file_versions() -> Iterator[tuple[str, int, int]]:
     the same, the cached entry points are still valid.
     """
     for entry in sys.path:
-        paths = []
-        with suppress(OSError):  # the entry is an archive, or does not exist
+        try:
             root = os.path.abspath(entry)
-            paths.append(root)
-            names = (name for name in os.listdir(root) if name.endswith("-info"))
-            paths += (f"{root}/{name}/entry_points.txt" for name in names)
-        for path in paths:
-            with suppress(OSError):
+            stat = os.stat(root)
+        except OSError:  # the entry does not exist
+            continue
+        yield root, stat.st_mtime_ns, stat.st_size
+
+        for path in _entry_point_files(root, stat.st_mtime_ns):
+            try:
                 stat = os.stat(path)
-                yield path, stat.st_mtime_ns, stat.st_size
+            except OSError:  # most distributions have no entry points
+                continue
+            yield path, stat.st_mtime_ns, stat.st_size
+
+
+@lru_cache(maxsize=64)
+def _entry_point_files(root: str, _modified_ns: int) -> list[str]:
+    """Return where each distribution in a directory would have its `entry_points.txt`.
+
+    Like `importlib.metadata`, this lists a directory again only if its time has changed.
+    """
+    try:
+        names = os.listdir(root)
+    except OSError:  # the entry is an archive
+        return []
+    return [f"{root}/{name}/entry_points.txt" for name in names if name.endswith("-info")]
 
 
 def install_command(*, plugin: str = "", extra: str = "") -> str:

@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
-from typing import TYPE_CHECKING, Any, TypeVar, cast
-
-from dengine_sm._base.lazy import LazyModule
-
-if TYPE_CHECKING:
-    import inspect
-else:
-    inspect = LazyModule("inspect")  # `import dengine_sm` does not need it
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 Method = Callable[..., Any]
@@ -20,7 +14,8 @@ Method = Callable[..., Any]
 ONLY_A_STUB = "missing; the class inherits only the protocol's stub"
 
 
-def methods_of(*protocols: type) -> dict[str, Method]:
+@cache
+def methods_of(*protocols: type) -> Mapping[str, Method]:
     """Return the methods that protocols declare themselves, by name."""
     return {
         name: method
@@ -102,7 +97,7 @@ def mismatches(expected: Method, method: Any) -> list[str]:
         if not is_acceptable:
             findings.append(f"{name}: expected {'async def' if wants_async else 'def'}")
 
-    parameters = [*inspect.signature(expected).parameters.values()][1:]
+    parameters = _parameters_of(expected)
     positional = [
         parameter.name for parameter in parameters if parameter.kind is not parameter.KEYWORD_ONLY
     ]
@@ -118,6 +113,12 @@ def mismatches(expected: Method, method: Any) -> list[str]:
         findings.append(f"{name}: expected ({shown}), observed {signature}")
 
     return findings
+
+
+@cache
+def _parameters_of(expected: Method) -> list[inspect.Parameter]:
+    """Return the parameters of a protocol's method, without `self`."""
+    return [*inspect.signature(expected).parameters.values()][1:]
 
 
 def _may_return_awaitable(method: Method) -> bool:
