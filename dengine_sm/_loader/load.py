@@ -35,8 +35,9 @@ from dengine_sm._loader.options import (
     structure_options,
     warn_of_unreadable,
 )
-from dengine_sm._loader.origins import origins_of
+from dengine_sm._loader.origins import entry_point_of, origins_of
 from dengine_sm._loader.outage import mask_of
+from dengine_sm._loader.passed_trials import Recipe
 from dengine_sm._loader.source import MachineSource, format_of
 from dengine_sm._loader.structure import check_instance, check_log
 from dengine_sm._loader.trial_run import InstanceTrial, check_machine
@@ -121,7 +122,9 @@ def backend_source(name: str, table: object = None, *, is_thorough: bool = False
     unchecked = _source_of(backend, table)
     if is_thorough:
         warn_of_unreadable(name, backend.options)
-    return _checked(*unchecked, is_thorough=is_thorough)
+
+    recipe = _recipe_of(backend, unchecked.options)
+    return _checked(unchecked.source, recipe, is_thorough=is_thorough)
 
 
 def _source_of(backend: Backend, table: object, default: object = None) -> UncheckedSource:
@@ -165,14 +168,22 @@ def _configured(backend: Backend, table: object, default: object = None) -> _Con
     return _Configured(backend, options, set_options(backend, table, options, preset))
 
 
-def _checked(
-    source: MachineSource, options: object = None, *, is_thorough: bool = False
-) -> MachineSource:
+def _recipe_of(backend: Backend, options: object) -> Recipe:
+    # The entry point stands for the factory, which a plugin's hook may define anew at each call.
+    return Recipe(entry_point_of(Backend, backend.name) or backend.factory, options)
+
+
+def _checked(source: MachineSource, recipe: Recipe, *, is_thorough: bool = False) -> MachineSource:
     """Check a machine's methods, and give it a trial run; return `source` with what that showed."""
     is_of_a_plugin = source.options.backend not in ("", *DEFAULT_STORAGE)
-    mask = mask_of(options)
+    mask = mask_of(recipe.options)
     observed = check_machine(
-        source.name, source.create, source.survives, is_thorough=is_thorough, mask=mask
+        source.name,
+        source.create,
+        source.survives,
+        is_thorough=is_thorough,
+        mask=mask,
+        recipe=recipe,
     )
 
     return attrs.evolve(
@@ -192,7 +203,8 @@ def given_machine(machine: Any, section: StateMachineSection) -> MachineSource:
     if _is_instance(machine):
         source = _instance_source(machine)
     else:
-        source = _checked(*class_source(machine, section))
+        unchecked = class_source(machine, section)
+        source = _checked(unchecked.source, Recipe(machine, unchecked.options))
 
     if section.options:
         is_ignored = not source.options.backend
@@ -367,7 +379,7 @@ def machine_on_storage(
     # This constructs a machine, and so raises `ConfigError` if the chosen backend has no engine. If
     # the check below met that error first, it would report it as a fault of the plugin.
     source.formats()
-    return _checked(source, storage.options)
+    return _checked(source, _recipe_of(storage.backend, storage.options))
 
 
 def _storage_name(name: str, application: Backend, section: StateMachineSection) -> str:

@@ -37,13 +37,15 @@ class PluginStatus:
 
 _first_labels = WeakKeyDictionary[ModuleType, str]()
 _loaded: dict[tuple[type, str], PluginStatus] = {}
+_entry_points: dict[tuple[type, str], EntryPoint] = {}
 
 
 def note_origin(point: EntryPoint, kind: type, name: str) -> None:
-    """Remember the distribution and version of the plugin that has registered `name`.
+    """Remember the entry point, distribution and version of the plugin that has registered `name`.
 
-    A node shows them in its status. Built-in backends and logs, and commands, are not recorded.
+    A node shows the last two in its status, except for built-in backends and logs, and commands.
     """
+    _entry_points[kind, name] = point
     if kind not in _KINDS or point.module == BUILT_IN_MODULE:
         return
 
@@ -53,6 +55,11 @@ def note_origin(point: EntryPoint, kind: type, name: str) -> None:
 
     distribution, _, version = label.partition(" ")
     _loaded[kind, name] = PluginStatus(_KINDS[kind], name, distribution, version)
+
+
+def entry_point_of(kind: type, name: str) -> EntryPoint | None:
+    """Return the entry point through which a name was last loaded; None if it never was."""
+    return _entry_points.get((kind, name))
 
 
 def origins_of(kind: type, name: str) -> tuple[PluginStatus, ...]:

@@ -52,19 +52,21 @@ def mask_of(options: object) -> Mask:
 
 def _without_option(text: str, options: Any, name: str) -> str:
     value = getattr(options, name)
-    for secret, shown in secrets_in({name: _as_written(value)}, type(options)):
+    for secret, shown in secrets_in({name: as_written(value)}, type(options)):
         text = text.replace(secret, shown)
 
     # A database driver may also quote a URL's password without the rest of the URL.
     return without_secrets(text, value) if isinstance(value, str) else text
 
 
-def _as_written(value: Any) -> Any:
-    """Return an option's value with its nested attrs classes and dataclasses turned into dicts."""
+def as_written(value: Any) -> Any:
+    """Return a copy of an option's value, with its attrs classes and dataclasses as dicts."""
     if isinstance(value, list | tuple):
-        return [*map(_as_written, value)]
+        return [*map(as_written, value)]
+    if isinstance(value, set):
+        return value.copy()
     if isinstance(value, Mapping):
-        return {key: _as_written(item) for key, item in value.items()}
+        return {key: as_written(item) for key, item in value.items()}
     if has_fields(type(value)):
-        return {name: _as_written(getattr(value, name)) for name in field_names(type(value))}
+        return {name: as_written(getattr(value, name)) for name in field_names(type(value))}
     return value
