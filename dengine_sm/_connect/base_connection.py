@@ -10,6 +10,7 @@ from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.loop_thread import is_own_thread
 from dengine_sm._base.threads import in_daemon
 from dengine_sm._base.unawaited import watched_call
+from dengine_sm._connect import late_imports
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.metrics import Collector
 from dengine_sm._connect.opener import Opener
@@ -58,6 +59,7 @@ class BaseConnection:
         router = dispatcher.router
         limit_s = self._probe_s
         try:
+            _import_before_probe(dispatcher)
             return dispatcher.run(router.probe(router.scrape, limit_s), limit_s)
         except Exception as exc:  # this may also be the error of this process's failed node start
             logger.warning("the node's metrics are not available: %s", exc)
@@ -68,10 +70,17 @@ class BaseConnection:
         dispatcher = self._dispatcher()
         router = dispatcher.router
         limit_s = self._probe_s
+        _import_before_probe(dispatcher)
         return dispatcher.run(router.probe(router.status, limit_s), limit_s)
 
     def _dispatcher(self) -> Dispatcher:
         return self._opener.dispatcher()
+
+
+def _import_before_probe(dispatcher: Dispatcher) -> None:
+    """Import the client and the server, which must not count against a probe's short timeout."""
+    if dispatcher.worker is not None:
+        late_imports.import_now()
 
 
 class BlockingBase(BaseConnection):

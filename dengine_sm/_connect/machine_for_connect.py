@@ -10,6 +10,7 @@ import attrs
 
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher, Reader
+    from dengine_sm._connect.calls.sender import NewClient
     from dengine_sm._connect.election.fingerprint import Description
     from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm._connect.target import Directory
@@ -68,7 +69,7 @@ class Connectable(Protocol):
         """
 
     def dispatcher(
-        self, settings: Settings, client: Client, worker: WorkerState | None, local: Any
+        self, settings: Settings, new_client: NewClient, worker: WorkerState | None, local: Any
     ) -> Dispatcher:
         """Start a connection's background thread, and return the dispatcher that passes it calls.
 

@@ -14,10 +14,6 @@ from mmap import mmap
 from struct import Struct
 from typing import Any
 
-from google.protobuf.empty_pb2 import Empty
-from google.protobuf.message import DecodeError
-from google.protobuf.unknown_fields import UnknownFieldSet
-
 MAGIC = (0xED0CDAED).to_bytes(4, "little")
 MAGIC_AT = 16
 
@@ -106,6 +102,11 @@ class Message:
     """
 
     def __init__(self, data: bytes) -> None:
+        # Each reader of a backup imports this module, but only a snapshot of etcd needs protobuf.
+        from google.protobuf.empty_pb2 import Empty
+        from google.protobuf.message import DecodeError
+        from google.protobuf.unknown_fields import UnknownFieldSet
+
         self._fields: defaultdict[int, list[Any]] = defaultdict(list)
         try:
             message = Empty.FromString(data)

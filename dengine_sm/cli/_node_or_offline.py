@@ -37,7 +37,8 @@ from dengine_sm._base.points_in_time import Moment
 from dengine_sm._base.retries import Backoff
 from dengine_sm._base.scratch import temporary_directory
 from dengine_sm._base.threads import in_daemon, in_thread
-from dengine_sm._connect.primary.node_runner import private_server, require_deployed
+from dengine_sm._connect.calls.command_socket import MOST_BYTES
+from dengine_sm._connect.primary.node_runner import require_deployed
 from dengine_sm._history.open import open_source
 from dengine_sm._history.shared_log import OnServers, on_servers
 from dengine_sm._history.source import LogRange, range_of
@@ -67,6 +68,7 @@ from dengine_sm.node._process_notes import with_local_checks
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP
+from dengine_sm.server._private import PrivateServer
 
 if TYPE_CHECKING:
     from dengine_sm.application._hosted.admin.inspection import Question
@@ -156,7 +158,7 @@ async def node_for(
         socket = scratch / "socket"
         # This server asks for no login, because the URL or the files give access to all data
         # anyway.
-        server = private_server(node, socket)
+        server = PrivateServer(node, socket, MOST_BYTES)
         await server.start()
         stack.push_async_callback(server.stop, grace_s=0)
         node.announce("")

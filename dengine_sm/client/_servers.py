@@ -18,9 +18,9 @@ from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
 from dengine_sm._base.loop_guard import require_loop
 from dengine_sm._base.overload.shed import SPARED_HEADER, is_spared
 from dengine_sm._base.retries import Backoff
-from dengine_sm.config import is_loopback
 from dengine_sm.errors import ClientError, ConfigError
 from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
+from dengine_sm.rpc._messages import NOTHING_DONE
 from dengine_sm.rpc._unix import path_in
 
 Response = TypeVar("Response", bound=Message)
@@ -36,17 +36,6 @@ _LIMITS = Limits(message_bytes=256 << 20, connection_bytes=1 << 30, total_bytes=
 They are set so high that any "too large" error comes from the server, which has refused the
 request. The client can then be sure that the request was not carried out.
 """
-NOTHING_DONE = {
-    Status.FAILED_PRECONDITION,
-    Status.INVALID_ARGUMENT,
-    Status.NOT_FOUND,
-    Status.OUT_OF_RANGE,
-    Status.PERMISSION_DENIED,
-    Status.RESOURCE_EXHAUSTED,
-    Status.UNAUTHENTICATED,
-    Status.UNIMPLEMENTED,
-}
-"""Statuses that say that no command was committed."""
 _OF_ONE_SERVER = {Status.FAILED_PRECONDITION, Status.UNAVAILABLE, Status.DEADLINE_EXCEEDED}
 """The statuses after which the same call may succeed at another server."""
 _OF_THE_LOGIN = {Status.UNAUTHENTICATED, Status.PERMISSION_DENIED}
@@ -74,6 +63,8 @@ def refuse_clear_text(servers: Servers, urls: Sequence[str]) -> None:
     """
     if not servers.metadata or servers.ssl_context is not None:
         return
+
+    from dengine_sm.config import is_loopback  # slow to import, and most clients have no login
 
     for url, address in zip(urls, servers.targets, strict=True):
         if not (path_in(address) or is_loopback(address) or inputs.scheme(url) == "http"):

@@ -40,6 +40,19 @@ class Status(enum.IntEnum):
         return self.name.title().replace("_", "")
 
 
+NOTHING_DONE = {
+    Status.FAILED_PRECONDITION,
+    Status.INVALID_ARGUMENT,
+    Status.NOT_FOUND,
+    Status.OUT_OF_RANGE,
+    Status.PERMISSION_DENIED,
+    Status.RESOURCE_EXHAUSTED,
+    Status.UNAUTHENTICATED,
+    Status.UNIMPLEMENTED,
+}
+"""Statuses that say that no command was committed."""
+
+
 class RpcError(Exception):
     """A call that ended with another status than OK; handlers raise it to refuse."""
 

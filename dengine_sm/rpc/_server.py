@@ -175,13 +175,21 @@ class Server:
         host, _, port = self.address.rpartition(":")
         if self._ssl_context is not None:
             self._ssl_context.set_alpn_protocols(["h2", "http/1.1"])
-        listener = Listener(lambda: _Door(self), self._ssl_context, self.limits.handshake_s)
+        listener = Listener(self.new_protocol, self._ssl_context, self.limits.handshake_s)
         if path := path_in(self.address):
             listener.listen_unix(path)
         else:
             self.address = f"{host}:{await listener.listen(host.strip('[]'), int(port))}"
+        self.start_on(listener)
+
+    def start_on(self, listener: Listener) -> None:
+        """Serve on a listener whose protocols come from `new_protocol`; `stop` closes it."""
         self._listener = listener
         self._tick()
+
+    def new_protocol(self) -> asyncio.Protocol:
+        """Return the protocol of a new connection."""
+        return _Door(self)
 
     async def stop(self, grace_s: float = 5.0) -> None:
         """Refuse new calls, let those under way finish, then cancel them; may be repeated."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from dengine_sm._base.json_text import dumps
+from dengine_sm._server_parts.errors import brief_text
 from dengine_sm._server_parts.quota import Space, is_disk_full
 from dengine_sm.errors import (
     CommitLogError,
@@ -116,14 +117,6 @@ def require_type(headers: Mapping[str, str], expected: str) -> None:
     # of another site would need a CORS preflight.
     if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
         raise HttpError(415, "UnsupportedMediaType", f"expected Content-Type: {expected}")
-
-
-def brief_text(error: QueryError) -> str:
-    """Return a query error's message, cut to 4,000 characters and made valid as UTF-8.
-
-    The message may quote the query, which can be long and can have any bytes.
-    """
-    return str(error)[:4000].encode(errors="backslashreplace").decode()
 
 
 def http_error(error: Exception) -> HttpError:

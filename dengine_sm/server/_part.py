@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from dengine_sm._history.source import LogRange
     from dengine_sm._server_parts.quota import Space
     from dengine_sm.api import node_pb2 as node_pb
-    from dengine_sm.contract import ApplyResult
     from dengine_sm.rpc._web import Answer
     from dengine_sm.server._http import Limits, PageRequest
 
@@ -27,9 +26,6 @@ class ServerPart(Protocol):
     `machine.__service__()` returns this object. It has no state, so it stays valid when the node
     rebuilds its machine.
     """
-
-    async def run_query(self, node: Node, query: bytes) -> ApplyResult:
-        """Run an encoded query; return what it returned or raised, encoded as for a command."""
 
     async def call_machine(
         self, node: Node, request: node_pb.CallMachineRequest, space: Space

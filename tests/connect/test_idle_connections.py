@@ -8,6 +8,7 @@ from support.polling import until
 
 from dengine_sm import Machine, command, connect, query
 from dengine_sm._base.ticks import until_tick
+from dengine_sm._connect.calls import grpc_calls
 from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._runtime import watchdog
 
@@ -68,10 +69,10 @@ def test_a_sleeping_watchdog_reports_a_long_command(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_a_standby_reports_each_query_that_follows_a_pause(tmp_path, monkeypatch):
-    call = query_metrics.call_service
+    call = grpc_calls.call_service
     monkeypatch.setattr(query_metrics, "_REPORT_S", 0.01)
     monkeypatch.setattr(
-        query_metrics,
+        grpc_calls,
         "call_service",
         lambda *args, timeout_s=None, **options: call(*args, **options),
     )

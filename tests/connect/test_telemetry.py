@@ -37,9 +37,9 @@ from dengine_sm import (
     task,
 )
 from dengine_sm._connect import connection
+from dengine_sm._connect.calls import grpc_calls
 from dengine_sm.application import cancel_task, current_task, pending_tasks
 from dengine_sm.application._containers.layout import TASK_TRACE
-from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._model import spans as own_spans
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
@@ -104,10 +104,10 @@ class Stall(Machine):
 @pytest.fixture(autouse=True)
 def patient_scrapes(monkeypatch):
     """Give scrapes and reports the connection's timeout; a late report would lose its counts."""
-    call = query_metrics.call_service
+    call = grpc_calls.call_service
     monkeypatch.setattr(connection, "_PROBE_S", float("inf"))
     monkeypatch.setattr(
-        query_metrics,
+        grpc_calls,
         "call_service",
         lambda *args, timeout_s=None, **options: call(*args, **options),
     )

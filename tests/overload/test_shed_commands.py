@@ -17,7 +17,7 @@ from support.urls import url as url
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm._base.overload.rule import Overload
 from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
-from dengine_sm._connect.calls import command_queue, shed_report
+from dengine_sm._connect.calls import command_queue, grpc_calls
 from dengine_sm.errors import ProposalOutcomeUnknown
 
 SLOW, QUICK = 1, 0
@@ -72,13 +72,13 @@ def test_the_surplus_is_shed_after_a_second_late_answer(
 @pytest.mark.parametrize("machine", [Counter])
 def test_shed_calls_are_reported_again_if_the_node_was_out_of_reach(new_worker, monkeypatch):
     async def refuse_once(*args):
-        monkeypatch.setattr(shed_report, "call_service", call_service)
+        monkeypatch.setattr(grpc_calls, "call_service", call_service)
         raise ClientError("no node", code="UNAVAILABLE", outcome_known=True)
 
     worker = new_worker().serve()
     worker.add(QUICK)
-    call_service = shed_report.call_service
-    monkeypatch.setattr(shed_report, "call_service", refuse_once)
+    call_service = grpc_calls.call_service
+    monkeypatch.setattr(grpc_calls, "call_service", refuse_once)
 
     worker.queue.shed.add(3)
     finished(worker.connection.metrics())

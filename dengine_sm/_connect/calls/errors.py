@@ -6,10 +6,9 @@ import logging
 
 from dengine_sm._base.call_errors import lasting_like
 from dengine_sm._base.short_traceback import one_line
-from dengine_sm.client._client import SERVICE
-from dengine_sm.client._servers import NOTHING_DONE
+from dengine_sm._server_parts.errors import status_for
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
-from dengine_sm.server._server import refusal_for
+from dengine_sm.rpc._messages import NOTHING_DONE
 
 TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 """The codes of the errors after which another attempt may succeed."""
@@ -46,7 +45,7 @@ def not_sent() -> ClientError:
 
 def as_from_server(error: Exception, *, writes: bool) -> ClientError:
     """Turn an error of this process's node into the error that a caller over gRPC would get."""
-    status = refusal_for(SERVICE, error).status
+    status = status_for("a call to this process's node", error)
     is_known = not writes or status in NOTHING_DONE
     client_error = ClientError(str(error), code=status.name, outcome_known=is_known)
     client_error.__cause__ = error

@@ -14,8 +14,6 @@ from contextlib import suppress
 from dengine_sm._base.loop_thread import LoopThread
 from dengine_sm._base.threads import measure_parallel
 from dengine_sm._connect.calls.router import Router
-from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.client._client import call_service
 from dengine_sm.errors import ClientError
 
 _FEW = 32
@@ -62,12 +60,8 @@ class NodeLoad:
             if router.worker and router.worker.node:
                 parallel = await measure_parallel()
             else:
-                call = node_pb.MeasureLoadRequest(), node_pb.MeasureLoadResponse
                 with suppress(ClientError):
-                    response = await call_service(
-                        router.client, *call, writes=False, timeout_s=_TIMEOUT_S
-                    )
-                    parallel = response.parallel_queries
+                    parallel = await router.sender.grpc.measure_parallel(_TIMEOUT_S)
         finally:
             self._parallel = parallel
             self._asked_s = math.inf

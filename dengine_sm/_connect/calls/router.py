@@ -14,11 +14,10 @@ from dengine_sm._base.call_errors import as_wrong_call, lasting_like
 from dengine_sm._base.loop_guard import cancel_all
 from dengine_sm._base.loop_thread import too_late
 from dengine_sm._base.retries import Backoff
+from dengine_sm._connect import late_imports
 from dengine_sm._connect.calls.command_queue import FIRST_PAUSE_S, LONGEST_PAUSE_S, CommandQueue
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure
 from dengine_sm._connect.calls.sender import Sender
-from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.client._client import call_service
 from dengine_sm.errors import ClientError, CommitLogError, DEngineError
 from dengine_sm.node import Node
 
@@ -37,7 +36,7 @@ class Router:
     """
 
     def __init__(self, sender: Sender) -> None:
-        self.client = sender.client
+        self.sender = sender
         self.election = sender.election
         self.worker = sender.worker
         self.timeout_s = sender.timeout_s
@@ -46,6 +45,7 @@ class Router:
         """The number of queries and status calls that `retry` is trying at present."""
         self._is_closing = False
         self._electing: asyncio.Task[None] | None = None
+        self._importing: list[asyncio.Task[None]] = []
 
     @property
     def has_calls(self) -> bool:
@@ -54,10 +54,10 @@ class Router:
 
     def start(self) -> None:
         """Allow calls, and start the tasks of the election and of the queue of commands."""
-        self.client.servers.open()
         self.queue.shed.start()
         if self.election is not None:
             self._electing = asyncio.create_task(self.election.run())
+            self._importing.append(asyncio.create_task(late_imports.import_soon()))
         self._sending = asyncio.create_task(self.queue.run())
 
     async def close(self) -> None:
@@ -79,29 +79,27 @@ class Router:
             finally:
                 # The queue stops last, because a stopping node still answers the commands that it
                 # has received.
-                await cancel_all([self._sending])
-                self.queue.sender.disconnect()
+                await cancel_all([self._sending, *self._importing])
+                self.sender.disconnect()
 
     async def _disconnect(self) -> None:
-        await self.client.__aexit__()
+        await self.sender.close_grpc()
 
     async def scrape(self) -> str:
         """Return the node's metrics."""
         await self.queue.shed.send()
-        request = node_pb.MetricsRequest()
-        response_class = node_pb.MetricsResponse
-        return (await call_service(self.client, request, response_class, writes=False)).text
+        return await self.sender.grpc.metrics()
 
     async def status(self) -> dict[str, Any]:
         """Return the node's status."""
-        return await self.client.status()
+        return await self.sender.grpc.client.status()
 
     async def wait_ready(self) -> None:
         """Wait until there is a node, even beyond the timeout while a worker is starting it."""
 
         async def ask(node: Node | None) -> None:
             if self.worker is None:
-                await self.client.status()
+                await self.sender.grpc.client.status()
 
         while True:
             try:

@@ -10,17 +10,23 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
-from typing import ClassVar, NamedTuple, cast
+from typing import TYPE_CHECKING, ClassVar, NamedTuple, cast
 
+from dengine_sm._connect import late_imports
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import not_sent
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
-from dengine_sm.client import Client
 from dengine_sm.contract import ApplyResult
 from dengine_sm.log._outage import noted_cause
 from dengine_sm.node import Node
+
+if TYPE_CHECKING:
+    from dengine_sm._connect.calls.grpc_calls import GrpcCalls
+    from dengine_sm.client import Client
+
+NewClient = Callable[[], "Client"]
 
 
 class Handed(NamedTuple):
@@ -36,7 +42,9 @@ class Sender(ABC):
     """Sends the batches of one connection from its background thread.
 
     Args:
-        client: reaches the servers, or the private gRPC socket of the primary worker.
+        new_client: creates the client that reaches the servers, or the private gRPC socket of the
+            primary worker.
+        timeout_s: the time limit of a call.
         election: knows where the node runs; None for a connection to servers.
     """
 
@@ -57,13 +65,36 @@ class Sender(ABC):
     custom state machine on a shared log sets this.
     """
 
-    def __init__(self, client: Client, election: ElectionLoop | None) -> None:
-        self.client = client
+    def __init__(
+        self, new_client: NewClient, timeout_s: float, election: ElectionLoop | None
+    ) -> None:
         self.election = election
         self.worker = worker = election.worker if election else None
-        self.timeout_s = client.servers.timeout_s
+        self.timeout_s = timeout_s
         self.socket_path = "" if worker is None else str(worker.directory.command_socket)
         self._socket = CommandClient(self.socket_path, self.timeout_s)
+        self._new_client = new_client
+        self._grpc: GrpcCalls | None = None
+        self._is_grpc_closed = False
+
+    @property
+    def grpc(self) -> GrpcCalls:
+        """The calls over gRPC, whose client is created at their first use."""
+        if self._grpc is None:
+            if self.worker is not None:
+                late_imports.import_now()
+            from dengine_sm._connect.calls.grpc_calls import GrpcCalls
+
+            self._grpc = GrpcCalls(self._new_client())
+            if not self._is_grpc_closed:
+                self._grpc.client.servers.open()
+        return self._grpc
+
+    async def close_grpc(self) -> None:
+        """End the calls over gRPC, and make all later ones fail."""
+        self._is_grpc_closed = True
+        if self._grpc is not None:
+            await self._grpc.client.__aexit__()
 
     @property
     def hands_over(self) -> bool:

@@ -10,8 +10,6 @@ from contextvars import Context
 from dengine_sm._base.overload.shed import warn_of_shedding
 from dengine_sm._connect.calls.errors import TEMPORARY
 from dengine_sm._connect.calls.sender import Sender
-from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.client._client import call_service
 from dengine_sm.errors import ClientError
 
 _REPORT_S = 1.0
@@ -21,9 +19,9 @@ class ShedReport:
     """Counts shed calls, and reports them to the node, which has the totals of all workers."""
 
     def __init__(self, sender: Sender) -> None:
-        self._client = sender.client
+        self._sender = sender
         worker = sender.worker
-        self._service = str(worker.directory.path) if worker else sender.client.servers.name
+        self._service = str(worker.directory.path) if worker else sender.grpc.client.servers.name
         self._counts: deque[int] = deque()
         self._later: asyncio.Task[None] | None = None
         self._sending = asyncio.Lock()
@@ -61,9 +59,8 @@ class ShedReport:
         async with self._sending:
             if not (count := sum(self._counts.popleft() for _ in range(len(self._counts)))):
                 return
-            request = node_pb.ReportQueriesRequest(shed_calls=count)
             try:
-                await call_service(self._client, request, node_pb.ReportQueriesResponse)
+                await self._sender.grpc.report_shed(count)
             except ClientError as exc:
                 if exc.outcome_known and exc.code in TEMPORARY:
                     self._counts.append(count)

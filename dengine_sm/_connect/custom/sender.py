@@ -8,12 +8,10 @@ from collections.abc import Awaitable, Sequence
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import Outcomes
 from dengine_sm._connect.calls.errors import command_error
-from dengine_sm._connect.calls.sender import Sender
+from dengine_sm._connect.calls.sender import NewClient, Sender
 from dengine_sm._connect.election.fingerprint import FORMAT, CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm._connect.primary.start_failures import not_deployed, other_version
-from dengine_sm.client import Client
-from dengine_sm.client._client import send_envelope
 from dengine_sm.contract import ApplyResult
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node import Node
@@ -28,7 +26,8 @@ class CustomSender(Sender):
     """A `Sender` for commands that are bytes.
 
     Args:
-        client: as for `Sender`.
+        new_client: as for `Sender`.
+        timeout_s: as for `Sender`.
         election: as for `Sender`.
         format: the `snapshot_format` of this process's class.
         same_commands_as: the earlier formats that understand this class's commands.
@@ -36,12 +35,13 @@ class CustomSender(Sender):
 
     def __init__(
         self,
-        client: Client,
+        new_client: NewClient,
+        timeout_s: float,
         election: ElectionLoop | None,
         format: str,
         same_commands_as: tuple[str, ...],
     ) -> None:
-        super().__init__(client, election)
+        super().__init__(new_client, timeout_s, election)
         self.format = format
         self._same_commands_as = same_commands_as
         self._session_request = request_for([format, *same_commands_as])
@@ -115,4 +115,4 @@ class CustomSender(Sender):
         return outcomes
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
-        return send_envelope(self.client, command)
+        return self.grpc.send_envelope(command)

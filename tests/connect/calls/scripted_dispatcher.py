@@ -28,7 +28,7 @@ class EchoSender(Sender):
     """Answers each command with its own bytes, unless `outcomes` has another outcome for it."""
 
     def __init__(self, client):
-        super().__init__(client, None)
+        super().__init__(lambda: client, client.servers.timeout_s, None)
         self.outcomes = {}
         self.received = []
         self.has_received = threading.Event()

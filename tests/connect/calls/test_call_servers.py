@@ -200,7 +200,7 @@ async def test_the_query_of_a_caller_that_has_hung_up_is_cancelled(link_to, monk
 
     link = await link_to(Tally)
     running = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(call_server.required_part(link.node), "run_query", run_query)
+    monkeypatch.setattr(call_server, "run_query", run_query)
     link.writer.write(SIZE.pack(len(READ) | QUERY_BIT) + READ)
     task = await running
 

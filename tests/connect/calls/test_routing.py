@@ -1,5 +1,6 @@
 """What a sender tells the election about its calls, and concludes from the election's state."""
 
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -35,7 +36,7 @@ def election(tmp_path):
 
 @pytest.fixture
 def sender(election, tmp_path):
-    return MachineSender(Client(f"unix:{tmp_path}/unused"), election)
+    return MachineSender(partial(Client, f"unix:{tmp_path}/unused"), 10.0, election)
 
 
 def call_of_version_2():
@@ -95,11 +96,13 @@ def test_a_custom_command_needs_a_session_in_its_own_node_only_on_a_shared_log(
 ):
     election.directory.has_own_log = has_own_log
 
-    assert CustomSender(sender.client, election, "sum/1", ()).uses_sessions_here != has_own_log
+    custom_sender = CustomSender(partial(Client, "unix:unused"), 10.0, election, "sum/1", ())
+
+    assert custom_sender.uses_sessions_here != has_own_log
 
 
 def test_a_connection_to_servers_has_no_election_to_ask(tmp_path):
-    sender = MachineSender(Client(f"unix:{tmp_path}/unused"), None)
+    sender = MachineSender(partial(Client, f"unix:{tmp_path}/unused"), 10.0, None)
 
     assert sender.route([call_of_version_2()]) is None
     assert not sender.is_outage()

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ from support.polling import until_async
 
 from dengine_sm import ApplyResult, ClientError, DEngineError, Outcome
 from dengine_sm._base.codec import decode
+from dengine_sm._connect.calls import grpc_calls
 from dengine_sm._connect.calls.command_socket import CommandServer
 from dengine_sm.application._hosted.connect import sender as sender_module
 from dengine_sm.application._hosted.connect.sender import MachineSender, Pending
@@ -21,7 +23,7 @@ from dengine_sm.rpc import _unix
 
 @pytest.fixture
 def sender(tmp_path):
-    sender = MachineSender(Client(f"unix:{tmp_path}/unused", timeout_s=60), None)
+    sender = MachineSender(partial(Client, f"unix:{tmp_path}/unused"), 60, None)
     yield sender
     sender.disconnect()
 
@@ -51,8 +53,8 @@ def server(monkeypatch):
         return result
 
     server = SimpleNamespace(requests=[], errors={})
-    monkeypatch.setattr(sender_module, "send_all_keyed", send_all_keyed)
-    monkeypatch.setattr(sender_module, "send_keyed", send_keyed)
+    monkeypatch.setattr(grpc_calls, "send_all_keyed", send_all_keyed)
+    monkeypatch.setattr(grpc_calls, "send_keyed", send_keyed)
     return server
 
 

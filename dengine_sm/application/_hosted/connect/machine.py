@@ -22,9 +22,9 @@ from dengine_sm.application._model.tasks import CURRENT
 # calls `connect` stays fast.
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.dispatcher import Dispatcher
+    from dengine_sm._connect.calls.sender import NewClient
     from dengine_sm._connect.election.worker import WorkerState
     from dengine_sm.application._hosted.connect.local_reads import LocalReader
-    from dengine_sm.client import Client
 
 
 @attrs.frozen
@@ -82,7 +82,7 @@ class TypedMachine:
     def dispatcher(
         self,
         settings: Settings,
-        client: Client,
+        new_client: NewClient,
         worker: WorkerState | None,
         local: LocalReader | None,
     ) -> Dispatcher:
@@ -97,4 +97,5 @@ class TypedMachine:
         if worker is not None:
             part = MachinePrimaryPart(self.cls, worker, local)
             election = ElectionLoop(worker, part)
-        return MachineDispatcher(MachineRouter(MachineSender(client, election)), local)
+        sender = MachineSender(new_client, settings.timeout_s, election)
+        return MachineDispatcher(MachineRouter(sender), local)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.application._runtime.call_metrics import CallMetrics, Series
-from dengine_sm.client._client import Client, call_service
+from dengine_sm._connect import late_imports
+from dengine_sm._connect.calls.sender import Sender
+from dengine_sm.application._runtime.call_metrics import CallMetrics
 from dengine_sm.errors import ClientError
 
 _REPORT_S = 1.0
@@ -16,9 +16,9 @@ _REPORT_S = 1.0
 class LocalQueries:
     """Counts the queries that run in this process, and reports them to the node."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, sender: Sender) -> None:
         self.metrics = CallMetrics()
-        self._client = client
+        self._sender = sender
         self._reporting = asyncio.Lock()
         """Held while counts are sent to the node. A request for the node's metrics waits for it, so
         that the metrics include those counts.
@@ -51,22 +51,15 @@ class LocalQueries:
         async with self._reporting:
             if not (series := self.metrics.series(resets=True)):
                 return
-            request = node_pb.ReportQueriesRequest(queries=map(_message, series))
             try:
-                await call_service(
-                    self._client, request, node_pb.ReportQueriesResponse, timeout_s=_REPORT_S
-                )
+                await self._sender.grpc.report_queries(series, _REPORT_S)
             except ClientError as exc:
                 if exc.outcome_known:
                     self.metrics.merge(series)
 
     async def report_last(self) -> None:
         """Send the remaining counts when the connection closes, without delaying it for long."""
-        with suppress(TimeoutError):
+        with suppress(ClientError, TimeoutError):
+            if self.metrics.series():
+                late_imports.import_now()  # this must not use up the short time for the report
             await asyncio.wait_for(self.report(), _REPORT_S / 4)
-
-
-def _message(one: Series) -> node_pb.QueryDurations:
-    return node_pb.QueryDurations(
-        name=one.name, outcome=one.outcome, counts=one.counts, sum_s=one.sum_s
-    )

@@ -14,12 +14,10 @@ from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.election.rules import Happened
 from dengine_sm.application._hosted.connect.query_metrics import LocalQueries
-from dengine_sm.client._client import apply_result, close_sessions, query_encoded
-from dengine_sm.client.watch import watch_query
+from dengine_sm.application._hosted.encoded_query import run_query
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import DEngineError
+from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node import Node
-from dengine_sm.server._part import required_part
 
 
 class MachineRouter(Router):
@@ -27,7 +25,7 @@ class MachineRouter(Router):
 
     def __init__(self, sender: Sender) -> None:
         super().__init__(sender)
-        self.local_queries = LocalQueries(sender.client)
+        self.local_queries = LocalQueries(sender)
         self._reporting: asyncio.Task[None] | None = None
         self._watches: set[Any] = set()
 
@@ -53,7 +51,9 @@ class MachineRouter(Router):
             if self.worker and self.worker.own.primary:
                 await self.local_queries.report_last()
             self._reporting.cancel()
-        await close_sessions(self.client, self.queue.session_ids)
+        if session_ids := self.queue.session_ids:
+            with suppress(ClientError):  # the sessions then expire
+                await self.sender.grpc.close_sessions(session_ids)
         await super()._disconnect()
 
     async def scrape(self) -> str:
@@ -73,9 +73,9 @@ class MachineRouter(Router):
 
         async def ask(node: Node | None) -> ApplyResult:
             if node is None:
-                return await self._forward(partial(query_encoded, self.client, query), schema_error)
+                return await self._forward(partial(self.sender.grpc.query, query), schema_error)
             try:
-                return await required_part(node).run_query(node, query)
+                return await run_query(node, query)
             except DEngineError as exc:
                 raise as_from_server(exc, writes=False) from exc
 
@@ -108,7 +108,7 @@ class MachineRouter(Router):
 
         async def begin(_: Node | None) -> ApplyResult:
             nonlocal results
-            results = watch_query(self.client.servers, query, apply_result)
+            results = self.sender.grpc.watch_query(query)
             return await self._forward(results.__anext__, schema_error)
 
         first = await self.retry(begin)

@@ -9,18 +9,16 @@ from contextlib import suppress
 
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import command_error, crashed
-from dengine_sm._connect.calls.sender import Handed, Sender
+from dengine_sm._connect.calls.sender import Handed, NewClient, Sender
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
-from dengine_sm.client import Client
-from dengine_sm.client._client import send_all_keyed, send_keyed
+from dengine_sm._server_parts.errors import InvalidRequestError
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.kv import OpenSession, encode_command
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._session import NOT_OPENED
-from dengine_sm.server._calls import InvalidRequestError
 
 
 class Pending(deque[asyncio.Future[ApplyResult]]):
@@ -77,8 +75,10 @@ class MachineSender(Sender):
 
     direct_sockets = 32
 
-    def __init__(self, client: Client, election: ElectionLoop | None) -> None:
-        super().__init__(client, election)
+    def __init__(
+        self, new_client: NewClient, timeout_s: float, election: ElectionLoop | None
+    ) -> None:
+        super().__init__(new_client, timeout_s, election)
         self._pending = Pending()
         # A server answers a batch only as a whole, so slow commands must not pile up in one batch.
         self.overlaps_batches = election is None
@@ -158,7 +158,7 @@ class MachineSender(Sender):
         return await self._pending.next_outcomes()
 
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
-        return send_keyed(self.client, command)
+        return self.grpc.send_keyed(command)
 
     async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
         """Send commands over gRPC in one request.
@@ -166,7 +166,7 @@ class MachineSender(Sender):
         If the server refuses that request as invalid or too large, send them one at a time.
         """
         try:
-            return await send_all_keyed(self.client, commands)
+            return await self.grpc.send_all_keyed(commands)
         except ClientError as exc:
             refusal_codes = "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"
             is_refused = exc.outcome_known and exc.code in refusal_codes

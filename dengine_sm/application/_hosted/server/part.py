@@ -13,7 +13,6 @@ from dengine_sm.server._part import ServerPart
 
 
 class _MachinePart:
-    run_query = staticmethod(calls.run_query)
     call_machine = staticmethod(calls.call_machine)
     watch_query = staticmethod(calls.watch_query)
     list_jobs = staticmethod(jobs.list_jobs)

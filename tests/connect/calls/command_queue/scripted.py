@@ -90,12 +90,13 @@ class ScriptedSender(Sender):
     hands_over = False
 
     def __init__(self, node_is):
-        client = SimpleNamespace(servers=SimpleNamespace(timeout_s=TIMEOUT_S, name="servers"))
+        client = SimpleNamespace(servers=SimpleNamespace(open=lambda: None, name="servers"))
         self.node = NODE if node_is == "here" else None
         directory = SimpleNamespace(path="data", command_socket="socket")
         worker = SimpleNamespace(directory=directory, node=self.node, changed=asyncio.Event())
         worker.error_after = lambda waited_s, error: None  # the location has data
-        super().__init__(client, None if node_is == "servers" else SimpleNamespace(worker=worker))
+        election = None if node_is == "servers" else SimpleNamespace(worker=worker)
+        super().__init__(lambda: client, TIMEOUT_S, election)
 
         self.batches = []
         self.disconnects = 0
