@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from contextlib import suppress
 
 from dengine_sm._base import probes
+
+_OBJECTS_AT_START = 100_000
+"""The number of new objects before the first garbage collection; a short command has fewer."""
 
 
 def main() -> None:
@@ -21,6 +26,25 @@ def main() -> None:
             os.write(1, answer.output.encode(errors="surrogateescape"))
             sys.exit(answer.exit_code)
 
+    _postpone_first_collection()
+    atexit.register(gc.freeze)  # the collections at exit would only walk over the modules
+
     from dengine_sm import cli
 
     cli.main()
+
+
+def _postpone_first_collection() -> None:
+    """Spare the imports their garbage collections; they make many objects, but hardly garbage.
+
+    Later collections are as frequent as usual, so a long command needs no more memory.
+    """
+    usual = gc.get_threshold()
+
+    def restore(*_: object) -> None:
+        gc.callbacks.remove(restore)
+        if gc.get_threshold()[0] == _OBJECTS_AT_START:  # the user's module may have set its own
+            gc.set_threshold(*usual)
+
+    gc.set_threshold(_OBJECTS_AT_START)
+    gc.callbacks.append(restore)

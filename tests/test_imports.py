@@ -69,7 +69,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     ("words", "unwanted"),
     [
         ("--help", "application node plugins config client"),
-        ("get key --target 127.0.0.1:0", "application node plugins storage.engine etcd"),
+        ("get key --target 127.0.0.1:0", "application node plugins config storage.engine etcd"),
     ],
 )
 def test_a_small_command_loads_only_what_it_needs(words, unwanted):
@@ -87,7 +87,7 @@ START = """
 import sys
 from dengine_sm import connect
 {machine}
-unused = ("dengine_sm.etcd", "dengine_sm.server._standard", "prometheus_client", {more})
+unused = ("dengine_sm.etcd", "dengine_sm.server._standard", "prometheus_client", "cattrs", {more})
 with (counter := connect(Counter, {directory!r})).serve():
     counter.execute({command})
     print([name for name in sys.modules if name.startswith(unused)])
@@ -147,3 +147,19 @@ def test_no_module_imports_a_test_module():
     }
 
     assert imported == set()
+
+
+def test_the_command_line_postpones_only_its_first_garbage_collection():
+    code = """
+import gc
+from dengine_sm import _script
+
+usual = gc.get_threshold()
+_script._postpone_first_collection()
+collections = gc.get_stats()[0]["collections"]
+kept = [[] for _ in range(50_000)]
+print(gc.get_stats()[0]["collections"] - collections)
+kept += [[] for _ in range(200_000)]
+print(gc.get_threshold() == usual, gc.callbacks)
+"""
+    assert python(code) == "0\nTrue []"
