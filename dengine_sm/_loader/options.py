@@ -92,6 +92,9 @@ def structure_options(
     if table and not field_names(cls):
         raise ConfigError(f"{where}: {plug.name!r} takes no options, observed {', '.join(table)}")
 
+    if not (table or preset) and cls.__module__.startswith("dengine_sm."):
+        return cls()  # a built-in class needs no check, and a start is spared the import of cattrs
+
     try:
         written = _with_variables(table or {}, where)
         return structure(cls, written, where=where, preset=preset, hides_values=is_backend)

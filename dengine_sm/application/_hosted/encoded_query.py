@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from dengine_sm._base.watched_rows import ReadSet
 from dengine_sm._server_parts.errors import InvalidRequestError
-from dengine_sm.application._runtime.read_set import ReadSet
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node
 from dengine_sm.node._internal import read_machine
