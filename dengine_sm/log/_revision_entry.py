@@ -20,7 +20,7 @@ import time
 from struct import Struct
 from typing import NamedTuple
 
-from dengine_sm._base.format_names import MachineKind, kind_of
+from dengine_sm._base.format_names import KEY_VALUE_FORMAT
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError
@@ -69,9 +69,9 @@ def rise_for(format: str, amount: int | None = None) -> Rise | None:
     Raises:
         ConfigError: an amount is given for data that has no revisions.
     """
-    if kind_of(format) is not MachineKind.KEY_VALUE:
+    if format != KEY_VALUE_FORMAT:  # another store of keys would not know the entry
         if amount:
-            text = f"expected keys and values, observed {format!r}; leave the option out"
+            text = f"expected the built-in key-value store, observed {format!r}; leave the option out"
             raise ConfigError(f"--bump-revision: {text}")
         return None
 
