@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dengine_sm import NodeBuilder, NodeConfig, NotRunningError
-from dengine_sm.config import BackupSection, NodeSection
+from dengine_sm.config import BackupSection, NodeSection, StateMachineSection
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._start import steps
@@ -32,15 +32,15 @@ async def test_a_starting_node_refuses_reads_until_it_has_caught_up(tmp_path, mo
         await may_go_on.wait()
         await catch_up(*arguments)
 
-    async with store_in(tmp_path) as node:
+    pytest.importorskip("dengine_sm_sqlite")  # its state is open before the replay
+    async with store_in(tmp_path, state_machine=StateMachineSection("sqlite")) as node:
         await node.propose(encode_command(Put(b"price", b"20")))
-        await node.take_snapshot()
 
     monkeypatch.setattr(steps, "_catch_up", held)
     starting = asyncio.create_task(node.start())
     await is_open.wait()
     try:
-        await require_refusals(node, "is starting|is not running")
+        await require_refusals(node, "is starting")
     finally:
         may_go_on.set()
         await starting
