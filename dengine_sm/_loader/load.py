@@ -354,7 +354,10 @@ def machine_on_storage(
     storage_name = _storage_name(name, application, section)
     storage = _configured(find(Backend, storage_name), section.options)
     if getattr(storage.options, "history_bytes", None) is not None:
-        logger.warning("state_machine.options.history_bytes has no effect on a Machine")
+        raise ConfigError(
+            "state_machine.options.history_bytes: only the key-value store has that history; "
+            "remove the option, and use [history] to retain the commits of a Machine"
+        )
 
     def create(directory: Path) -> StateMachine:
         engine = engine_of(storage.create(directory))

@@ -84,6 +84,7 @@ def test_a_machine_that_a_plugin_registers_runs_on_any_storage(site, caplog):
         (Counter, {"backend": "plain"}, "'plain' has no storage engine"),
         (Counter, {"storage": "stock"}, "'stock' has no storage engine"),
         (None, {"backend": "plain", "storage": "shelf"}, "'plain' is no Machine"),
+        (Counter, {"options": {"history_bytes": 1 << 20}}, "history_bytes: .* remove the option"),
     ],
 )
 def test_a_storage_that_cannot_hold_the_state_is_refused(site, machine, section, refusal):
@@ -95,7 +96,6 @@ def test_a_storage_that_cannot_hold_the_state_is_refused(site, machine, section,
     ("machine", "section"),
     [
         (Counter, {"backend": "stock"}),
-        (Counter, {"options": {"history_bytes": 1 << 20}}),
         (Sum, {"backend": "shelf"}),
     ],
 )
