@@ -6,12 +6,17 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping
 from functools import cache
+from types import FunctionType, MethodType
 from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 T = TypeVar("T")
 Method = Callable[..., Any]
 
 ONLY_A_STUB = "missing; the class inherits only the protocol's stub"
+
+_fitting = WeakKeyDictionary[Method, Method]()
+"""For the function of each bound method without a mismatch, the protocol's method that it fits."""
 
 
 @cache
@@ -85,10 +90,21 @@ def stubs_in(owner: object, *protocols: type) -> list[str]:
 
 def mismatches(expected: Method, method: Any) -> list[str]:
     """Return the reasons why `method` cannot be called like the protocol's method `expected`."""
-    name = expected.__name__
     if not callable(method):
-        return [f"{name}: {'missing' if method is None else 'not a method'}"]
+        return [f"{expected.__name__}: {'missing' if method is None else 'not a method'}"]
+    if type(method) is not MethodType or type(method.__func__) is not FunctionType:
+        return _compared(expected, method)
+    if _fitting.get(method.__func__) is expected:
+        return []
 
+    findings = _compared(expected, method)
+    if not findings:
+        _fitting[method.__func__] = expected
+    return findings
+
+
+def _compared(expected: Method, method: Method) -> list[str]:
+    name = expected.__name__
     findings = []
     wants_async = inspect.iscoroutinefunction(expected)
     takes_both = expected.__annotations__.get("return") == "_SyncOrAsync"

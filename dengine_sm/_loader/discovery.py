@@ -30,7 +30,7 @@ from dengine_sm._loader.entry_points import (
     load_plugs,
     taking_scheme,
 )
-from dengine_sm._loader.hooks import GROUP, BackupBackend, LogBackend
+from dengine_sm._loader.hooks import GROUP, Backend, BackupBackend, LogBackend
 from dengine_sm.errors import (
     BackendConflictError,
     BackendNotFoundError,
@@ -49,6 +49,10 @@ BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
     BackupBackend: {"s3": "s3", "gs": "s3", "az": "s3"},
 }
 """The plugin of this project for each scheme, so that an error can say what to install."""
+_BUILT_IN_NAMES: Mapping[type, Sequence[str]] = {
+    Backend: ("file", "memory"),
+    LogBackend: ("embedded",),
+}
 _PEERS = "peers"
 """The name and the scheme of the etcd plugin's second log, and the extra that it needs."""
 
@@ -106,6 +110,9 @@ def installed_spelling(kind: type[Plug], name: str) -> str:
 
     `name` is returned unchanged unless exactly one installed name matches it when case is ignored.
     """
+    if name in _BUILT_IN_NAMES.get(kind, ()):
+        return name  # this spares most starts a look at each installed distribution
+
     other_names = installed_entry_points(GROUP).names - {name}
     if name.lower() not in map(str.lower, other_names):
         return name

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from functools import partial
 from importlib.metadata import EntryPoint
 from importlib.util import find_spec
+from types import SimpleNamespace
 from typing import Any, NamedTuple, TypeVar
 
 import attrs
@@ -54,6 +55,10 @@ HOOKS: Mapping[type, _Hook] = {
     BackupBackend: _Hook("dengine_sm_backup_targets", "backup target"),
     CliCommand: _Hook("dengine_sm_commands", "command"),
 }
+_SPECIFICATIONS: Any = SimpleNamespace(
+    **{hook.name: getattr(hooks, hook.name) for hook in HOOKS.values()}
+)
+"""Only the hooks of the module `hooks`, because pluggy inspects every member that it is given."""
 
 
 @attrs.frozen
@@ -130,7 +135,7 @@ def load_plugs(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
 def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
     """Register the plugin of an entry point with pluggy, and return what a hook gives."""
     manager = pluggy.PluginManager(GROUP)
-    manager.add_hookspecs(hooks)
+    manager.add_hookspecs(_SPECIFICATIONS)
 
     try:
         plugin = point.load()

@@ -286,6 +286,14 @@ def test_a_custom_machine_is_tried_again_only_after_a_patch(use_custom, trials, 
             use_custom()
 
 
+def test_a_patched_signature_is_refused_after_the_original_has_fitted(site, monkeypatch):
+    backend_source("toy")
+
+    monkeypatch.setattr("dengine_sm.kv.KeyValueStateMachine.last_applied", lambda self, more: None)
+    with pytest.raises(PluginError, match=r"last_applied: expected \(\), observed \(more\)"):
+        backend_source("toy")
+
+
 def test_the_arguments_of_a_partial_count_as_they_were_at_the_trial(site, trials):
     plain = importlib.import_module("toy_tally").Plain
     rates = [1]
