@@ -125,7 +125,8 @@ def test_a_wrong_command_line_is_exit_code_2(arguments: list[str]) -> None:
     cli(*arguments, code=_exit_codes.USAGE)
 
 
-def test_config_show_prints_what_config_check_accepts(tmp_path: Path) -> None:
+def test_config_show_prints_what_config_check_accepts(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
     path = tmp_path / "node.toml"
     path.write_text(cli("config", "show").output)
 

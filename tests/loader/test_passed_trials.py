@@ -13,7 +13,7 @@ from loader.toy_plugins import install
 from dengine_sm import Machine, NodeConfig, PluginError, StorageError, command, connect
 from dengine_sm._loader import trial_run
 from dengine_sm._loader.load import backend_source, given_machine
-from dengine_sm.config import NodeSection, StateMachineSection
+from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 
 ENGINE = """
 import attrs
@@ -133,7 +133,8 @@ def use(site, tmp_path_factory):
 
     def use(backend="toy", machine=Counter, **options):
         section = StateMachineSection(backend=backend, options=options)
-        config = NodeConfig(NodeSection(data_dir=tmp_path_factory.mktemp("data")), section)
+        node = NodeSection(data_dir=tmp_path_factory.mktemp("data"))
+        config = NodeConfig(node, section, server=ServerSection(enabled=False))
         with connect(machine, config).serve() as counter:
             assert counter.execute(machine.add, 2) == 2
 

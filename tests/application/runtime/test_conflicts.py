@@ -201,6 +201,7 @@ async def test_maintenance_that_changes_nothing_commits_only_if_it_has_taken_the
 async def test_a_temporary_node_never_queues_for_a_turn_in_advance(log):
     temporary = await log.cluster.start(Journal, is_temporary=True)
     await temporary.execute(Journal.write, "a")
+    await log.node.query(Journal.read)  # the rival commits on this node's state
     await log.rival_commits()
     await temporary.query(Journal.read)
 
