@@ -115,10 +115,12 @@ async def test_a_periodic_snapshot_is_taken_by_all_hosts_only_if_they_compare_it
 ):
     machine = script.machine(has_reproducible_snapshots=is_compared)
     eager = await start("eager", machine, snapshot=SnapshotSection(min_log_bytes=2000))
-    await start("other", machine)
+    other = await start("other", machine)
 
     await eager.propose(b"1".zfill(3000))
     await settled(eager, 1)
+    if is_compared:  # either host may be the one that uploads
+        await settled(other, 1)
 
     assert sorted(script.saves) == (["eager", "other"] if is_compared else ["eager"])
     assert await published(eager) == [1]
