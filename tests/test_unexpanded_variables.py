@@ -8,6 +8,7 @@ from support.cli import cli
 from dengine_sm import ConfigError, Machine, NodeBuilder, command, connect, load_config, query
 from dengine_sm._locations.log_urls import located
 from dengine_sm.config import BackupSection, LogSection, NodeConfig
+from dengine_sm.plugins import LogBackend, find, structure_options
 
 LOG = "etcd://127.0.0.1:1/shop-${STAGE}"
 REFUSAL = "that is not expanded"
@@ -38,6 +39,7 @@ def _on_a_stage(tmp_path, monkeypatch):
     [
         LOG,
         "$TEMPLATE",
+        "etcd://127.0.0.1:1/shop-$STAGE",
         "etcd://127.0.0.1:1/shop?prefix=${STAGE}",
         "etcd://${STAGE:-localhost}:1/shop",
         "postgresql://app:${NO_SUCH_VARIABLE}@127.0.0.1:1/shop",
@@ -77,14 +79,34 @@ def test_a_command_refuses_the_url(line):
     assert result.exit_code and REFUSAL in result.output
 
 
-def test_an_option_of_the_log_takes_such_a_text_only_from_its_variable():
-    Path("node.toml").write_text("log.options = {prefix = '/${STAGE}/', password = 'a${b}'}")
+@pytest.mark.parametrize("prefix", ["/${STAGE}/", "/shop-$STAGE/"])
+@pytest.mark.parametrize(
+    "log",
+    ["url = 'etcd://127.0.0.1:1'", "engine = 'etcd'\noptions.endpoints = ['127.0.0.1:1']"],
+    ids=["url", "engine"],
+)
+def test_an_option_of_the_log_refuses_a_variable(log, prefix):
+    variable = "DENGINE_SM__LOG__OPTIONS__PREFIX"
+    secret = "options.user = 'ann'\noptions.password = 'a${b}'"
+    Path("node.toml").write_text(f"[log]\n{log}\n{secret}\noptions.prefix = '{prefix}'")
 
-    with pytest.raises(ConfigError, match="in the variable DENGINE_SM__LOG__OPTIONS__PREFIX"):
-        load_config("node.toml")
+    # Neither Kubernetes nor systemd expands such a text in a variable.
+    for environ in ({}, {variable: prefix}):
+        with pytest.raises(ConfigError, match=f"in the variable {variable}"):
+            NodeBuilder(load_config("node.toml", environ=environ))
 
-    config = load_config("node.toml", environ={"DENGINE_SM__LOG__OPTIONS__PREFIX": "/${STAGE}/"})
-    assert config.log.options == {"prefix": "/${STAGE}/", "password": "a${b}"}
+    options = located(load_config("node.toml", environ={variable: "/test/"})).log.options
+    assert (options["prefix"], options["password"]) == ("/test/", "a${b}")
+
+
+@pytest.mark.parametrize("path", ["/run/${STAGE}/ca.pem", "/run/$STAGE/ca.pem"])
+def test_a_path_among_the_options_of_the_log_is_expanded(path):
+    Path("node.toml").write_text(f"log.url = 'etcds://127.0.0.1:1'\nlog.options.tls_ca = '{path}'")
+
+    log = located(load_config("node.toml")).log
+
+    options = structure_options(find(LogBackend, log.engine), log.options)
+    assert options.tls_ca == Path("/run/test/ca.pem")
 
 
 @pytest.mark.parametrize(
@@ -93,6 +115,7 @@ def test_an_option_of_the_log_takes_such_a_text_only_from_its_variable():
         ("node.name", "shop-${STAGE}", "shop-test"),
         ("server.advertise", "${HOSTNAME}:9081", "db1:9081"),
         ("server.root_token", "${ROOT_TOKEN_OF_THE_SHOP:-}", "k" * 20),
+        ("server.root_token", "$ROOT_TOKEN_OF_THE_SHOP", "$KK" + "k" * 20),
     ],
 )
 def test_a_setting_that_is_not_expanded_refuses_a_variable(setting, written, meant):
@@ -107,10 +130,13 @@ def test_a_setting_that_is_not_expanded_refuses_a_variable(setting, written, mea
     assert getattr(getattr(config, section), name) == meant
 
 
-def test_the_encoded_characters_name_the_earlier_log():
-    config = located(NodeConfig(log=LogSection(url=LOG.replace("${", "%24%7B"))))
+@pytest.mark.parametrize(
+    ("encoded", "name"), [("%24%7BSTAGE}", "${STAGE}"), ("%24STAGE", "$STAGE")]
+)
+def test_the_encoded_characters_name_the_earlier_log(encoded, name):
+    config = located(NodeConfig(log=LogSection(url=f"etcd://ann:a$BC@127.0.0.1:1/shop-{encoded}")))
 
-    assert config.log.options["prefix"] == "/shop-${STAGE}/"
+    assert located(config).log.options["prefix"] == f"/shop-{name}/"
 
 
 @pytest.mark.slow

@@ -49,6 +49,9 @@ _OF_A_NODE = ("log", "snapshots", "STATE", "STATES", "state_machine", "upgrade-i
 that contains one of them may hold a node's data.
 """
 
+BARE_VARIABLE = re.compile(r"\$[A-Z][A-Z0-9_]+")
+"""Matches what is surely meant as a variable in a name, although it has no braces."""
+
 
 class UnanchoredPath(PosixPath):
     """A relative `data_dir` without data, from a file that is not in the working directory.
@@ -101,6 +104,14 @@ def _expanded_url(url: str) -> str:
     if "${" in authority + path:
         cause = "a variable has to be set, and to stand in the login or the host"
         raise ConfigError(unexpanded(url, cause))
+
+    # A parameter or a badly encoded login may be a password, which can have a dollar sign.
+    if variable := BARE_VARIABLE.search(path.partition("?")[0].rpartition("@")[2]):
+        raise ConfigError(
+            f"the URL has a {variable[0]} that is not expanded, because it stands in the path. "
+            "Build the whole URL in one variable, and give that, as in '$DATABASE_URL'. If the "
+            "name of your data really has a dollar sign, write %24 for it"
+        )
     return url
 
 

@@ -12,7 +12,7 @@ import re
 import secrets
 import socket
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -22,9 +22,10 @@ from dengine_sm._base import inputs, location_text
 from dengine_sm._base.defaults import DATA_DIR, is_given
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.os_errors import needing
-from dengine_sm.config import LogSection, NodeConfig
+from dengine_sm._base.password_masking import is_secret_name
+from dengine_sm.config import ENV_PREFIX, LogSection, NodeConfig
 from dengine_sm.errors import ConfigError
-from dengine_sm.plugins import LogBackend, find_by_scheme, structure_options, without_secrets
+from dengine_sm.plugins import LogBackend, find, find_by_scheme, structure_options, without_secrets
 
 CACHE_NAME = re.compile(r"cache-[0-9a-f]{20}(-.+)?")
 """Matches the names of cache directories. A node may empty or delete only such directories."""
@@ -91,6 +92,7 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     log = config.log
     node = config.node
     if not (url := inputs.unquote(url or log.url)):
+        _refuse_unexpanded(log.engine, log.options, log.options)
         return config
 
     with _of_setting("log.url"):
@@ -108,12 +110,35 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
         raise ConfigError(f"log.options: the URL has another value for {', '.join(conflicting)}")
 
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
+    _refuse_unexpanded(log.engine, log.options, log.options.keys() - options.keys())
+
     if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
         node = attrs.evolve(node, data_dir=_cache_of(log))
     # All hosts may have the same configuration, so the host name tells their nodes apart.
     if not is_given(node.name):
         node = attrs.evolve(node, name=socket.gethostname() or node.name)
     return attrs.evolve(config, log=log, node=node)
+
+
+def _refuse_unexpanded(engine: str, options: Mapping[str, object], names: Iterable[str]) -> None:
+    """Refuse a variable that stays in one of these options, as all stages would share that log."""
+    for name in names:
+        # A URL or a DSN has its own check, and a wrong secret is noticed anyway.
+        if name.endswith("url") or is_secret_name(name) or not _has_variable(options[name]):
+            continue
+
+        # The type of an option decides whether it is expanded, as a path is.
+        structured = structure_options(find(LogBackend, engine), options)
+        if _has_variable(getattr(structured, name, options[name])):
+            raise ConfigError(
+                f"log.options.{name}: has a variable, which is not expanded there; give the value "
+                f"itself in the variable {ENV_PREFIX}LOG__OPTIONS__{name.upper()}. If the name of "
+                "your data really has a dollar sign, put it into the log's URL, with %24 for that"
+            )
+
+
+def _has_variable(value: object) -> bool:
+    return "${" in str(value) or bool(location_text.BARE_VARIABLE.search(str(value)))
 
 
 def _is_earlier_directory(data_dir: Path) -> bool:
