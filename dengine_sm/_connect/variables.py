@@ -10,13 +10,16 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 
 import attrs
 
+from dengine_sm._base.location_text import expanded
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._connect.target import Directory, Place, Where
 from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.config import (
+    ENV_PREFIX,
     NodeConfig,
     Variables,
     given_settings,
@@ -76,6 +79,7 @@ def places(
     ignored = _without_names(variables, followed)
     written = where if isinstance(where, NodeConfig) else plain.config
     ignored = {name: ignored[name] for name in unused_variables(written, ignored)}
+    ignored = {name: text for name, text in ignored.items() if not _names(plain, name, text)}
     _warn_of_ignored(ignored, plain)
 
     try:
@@ -99,6 +103,16 @@ def _decided_by(where: Where, plain: Directory) -> list[str]:
     # A further limit would shorten the retention that the configuration asks for.
     retention = ["history"] if history_in(where) else []
     return [*retention, *given_settings(where)]
+
+
+def _names(place: Directory, variable: str, text: str) -> bool:
+    """Tell whether a variable names the directory or the URL of `place`, in any spelling."""
+    with suppress(ConfigError):
+        if variable == f"{ENV_PREFIX}NODE__DATA_DIR":
+            return os.path.realpath(expanded(text)) == os.path.realpath(place.path)
+        if variable == f"{ENV_PREFIX}LOG__URL":
+            return expanded(text) == place.config.log.url
+    return False
 
 
 def _service(place_with: Callable[[Variables], Place], variables: Variables) -> Directory:

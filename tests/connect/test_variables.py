@@ -266,3 +266,19 @@ def test_a_copy_of_the_directory_does_not_share_the_backup_of_the_variable(expor
 
     with pytest.raises(DEngineError, match="backup"):
         sell("copy/")
+
+
+@pytest.mark.parametrize("text", ["data", "./data/", "$HERE/data"])
+def test_a_variable_may_name_the_directory_of_the_arguments(text, export, monkeypatch, caplog):
+    monkeypatch.setenv("HERE", str(Path.cwd()))
+    export(NODE__DATA_DIR=text)
+
+    assert not settings_of("./data").service.refusal
+    assert "ignores" not in caplog.text
+
+
+def test_a_variable_may_name_the_url_of_the_arguments(export, monkeypatch):
+    monkeypatch.setenv("DATABASE_URL", URL)
+    export(LOG__URL="$DATABASE_URL")
+
+    assert not settings_of(URL).service.refusal
