@@ -37,8 +37,9 @@ def set_aside(directory: DataDirectory, name: str) -> None:
 
     logger.warning(
         "%s was deleted or replaced since this computer last used it; the cache of the earlier "
-        "log is kept in %s. Delete that directory once you no longer need its data",
-        *(name, kept),
+        "log is kept in %s. Delete that directory once you no longer need its data. If this log is "
+        "replaced again, it expires within %d days",
+        *(name, kept, _UNUSED_DAYS),
     )
     directory.close()
     directory.open(require_data=False)
