@@ -105,9 +105,8 @@ def to_log(
         origin = [last.term, last.index]
         _note(data_dir, reason, log=identity, end=last_index, origin=origin, checksum=checksum)
 
-        run_in_new_loop(
-            seed_log(unopened_log(config, scratch / TEMPORARY_NAME / "log")[0], snapshot)
-        )
+        new_log, _ = unopened_log(config, scratch / TEMPORARY_NAME / "log")
+        run_in_new_loop(seed_log(new_log, snapshot, data_dir))
         with on_servers(config, scratch, may_be_filling=True) as log:
             _verify_seed(log, checksum, snapshot)
 

@@ -25,6 +25,7 @@ from dengine_sm.errors import ConfigError, CorruptionError, SnapshotError
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._header import Found, check_place, find_header, place_of
+from dengine_sm.log._header_keeper import is_note_of_a_seed
 from dengine_sm.log._local_metadata import LocalMetadata, readable
 from dengine_sm.log._records import (
     SEAL,
@@ -33,7 +34,6 @@ from dengine_sm.log._records import (
     Position,
     RecordDecoder,
     format_in,
-    has_options,
     header_in,
 )
 from dengine_sm.log._retention import LEAST
@@ -391,7 +391,7 @@ class OnServers:
 def _is_of_a_node(record: Record) -> bool:
     if header := header_in(record):
         return header.origin != Origin.SEED
-    return record.kind != "barrier" and not has_options(record)
+    return record.kind != "barrier" and not is_note_of_a_seed(record)
 
 
 def unopened_log(config: NodeConfig, directory: Path) -> tuple[CommitLog, Any]:

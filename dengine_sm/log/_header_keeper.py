@@ -14,10 +14,28 @@ from dengine_sm.log import _header
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._option_notes import StandingNote, pack_standing
-from dengine_sm.log._records import Header, Origin, Position, has_options, header_in, pack_header
+from dengine_sm.log._records import (
+    Header,
+    Origin,
+    Position,
+    Retention,
+    has_options,
+    header_in,
+    pack_header,
+    pack_retention,
+    retention_in,
+)
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.log.store import Place
+from dengine_sm.log.store import Place, Record
+
+SEEDED_NS = 1
+"""The time at which a seed's retention counts as set, so that any host's setting replaces it."""
+
+
+def is_note_of_a_seed(record: Record) -> bool:
+    """Tell whether `seed` may have written this record between its header and its snapshot."""
+    return has_options(record) or retention_in(record).set_ns == SEEDED_NS
 
 
 class HeaderKeeper:
@@ -33,6 +51,8 @@ class HeaderKeeper:
         self.header: Header | None = None
         self.seeded_options = NotedOptions()
         """The options that the snapshot of `seed` was written with."""
+        self.seeded_retention = Retention()
+        """The retention of the data that `seed` gives the log."""
 
     async def enter(self, machine: _header.MachineDescription) -> None:
         """Check that the log holds the data of `machine`, and append a header if the log has none.
@@ -101,6 +121,8 @@ class HeaderKeeper:
                 if self.seeded_options:
                     note = StandingNote(0, self.seeded_options)
                     await self._appender.store("state", pack_standing("", note))
+                if self.seeded_retention.set_ns:
+                    await self._appender.store("state", pack_retention("", self.seeded_retention))
 
                 if await manifest.commit(uploaded, only_as_first=True):
                     return
@@ -114,7 +136,7 @@ class HeaderKeeper:
         """Tell whether the shared log is still new, so that `seed` may fill it with a snapshot.
 
         The records that the store writes for read barriers do not count as use. Nor do the header
-        `own` and a note of options, which an interrupted attempt to seed may have left.
+        `own` and the notes of a seed, which an interrupted attempt to seed may have left.
         """
         store = self._client.store
         call = self._client.call
@@ -123,7 +145,7 @@ class HeaderKeeper:
         with suppress(PurgedError):
             while place.position < tail:
                 for record in await call("read the log", partial(store.read, place)):
-                    is_of_a_seed = header_in(record) == own or has_options(record)
+                    is_of_a_seed = header_in(record) == own or is_note_of_a_seed(record)
                     if record.kind != "barrier" and not is_of_a_seed:
                         return False
                     place = Place(*record[:2])

@@ -176,3 +176,23 @@ async def test_a_damaged_oldest_snapshot_does_not_replace_its_predecessor(caplog
     assert (expired.exists(), sound.exists()) == (False, True)
     assert first_index == int(sound.name.partition("-")[2]) + 1
     assert "this snapshot is not used" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
+@pytest.mark.parametrize("command", [["move"], ["cluster", "seed"]], ids=["move", "seed"])
+def test_a_new_shared_log_gets_the_retention_of_its_directory(url, command):
+    async def retention_of_a_host(name, **sections):
+        config = NodeConfig(NodeSection(data_dir=Path(name)), log=LogSection(url=url), **sections)
+        async with NodeBuilder(config).build() as node:
+            await take_snapshots(node, encode_command(Put(b"price", b"20")))
+            return StoredRetention(Path(name)).read()
+
+    asyncio.run(store_keys("data", history=MONTH))
+
+    cli(*command, "data/", "--target", url)
+
+    assert asyncio.run(retention_of_a_host("first")) == MONTH
+    assert asyncio.run(retention_of_a_host("second")) == MONTH
+    asyncio.run(retention_of_a_host("third", history=ENDED))
+    assert asyncio.run(retention_of_a_host("first")) == HistorySection()
