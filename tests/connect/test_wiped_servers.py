@@ -19,7 +19,7 @@ from support.urls import Counter
 from support.urls import url as url
 
 from dengine_sm import CommitLogError, DataLossError, NodeBuilder, NodeConfig, connect
-from dengine_sm.config import LogSection
+from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._start.cache_expiry import delete_unused
 from dengine_sm.node._state.data_directory import DataDirectory
@@ -68,6 +68,26 @@ async def test_a_node_refuses_wiped_servers_until_its_cache_is_deleted(url, tmp_
 
     shutil.rmtree(refusal.value.path)
     assert await read(url) is None
+
+
+@pytest.mark.slow
+def test_a_node_with_its_own_directory_is_told_the_way_on(url, tmp_path):
+    async def swap(name, value):
+        config = NodeConfig(NodeSection(data_dir=tmp_path / name), log=LogSection(url=url))
+        async with NodeBuilder(config).build() as node:
+            former = await node.read(b"invoice")
+            await node.propose(encode_command(Put(b"invoice", value)))
+            await node.take_snapshot()
+            return former
+
+    asyncio.run(swap("own", b"3"))
+    wipe(tmp_path)
+    with pytest.raises(CommitLogError, match=r"'dengine-sm cluster seed'.*an empty directory"):
+        asyncio.run(swap("own", b"4"))
+
+    cli("cluster", "seed", tmp_path / "own", "--target", url)
+
+    assert asyncio.run(swap("empty", b"4")) == b"3"
 
 
 @pytest.mark.parametrize("create", [True, False])
