@@ -71,7 +71,9 @@ def rise_for(format: str, amount: int | None = None) -> Rise | None:
     """
     if format != KEY_VALUE_FORMAT:  # another store of keys would not know the entry
         if amount:
-            text = f"expected the built-in key-value store, observed {format!r}; leave the option out"
+            text = (
+                f"expected the built-in key-value store, observed {format!r}; leave the option out"
+            )
             raise ConfigError(f"--bump-revision: {text}")
         return None
 
