@@ -8,7 +8,7 @@ import os
 import sys
 from contextlib import suppress
 
-from dengine_sm._base import probes
+from dengine_sm._base import import_output, probes
 
 _OBJECTS_AT_START = 100_000
 """The number of new objects before the first garbage collection; a short command has fewer."""
@@ -27,11 +27,17 @@ def main() -> None:
             sys.exit(answer.exit_code)
 
     _postpone_first_collection()
-    atexit.register(gc.freeze)  # the collections at exit would only walk over the modules
+    atexit.register(_skip_last_collections)
 
     from dengine_sm import cli
 
     cli.main()
+
+
+def _skip_last_collections() -> None:
+    """Spare the exit its garbage collections, unless they may have to close a user's files."""
+    if not import_output.has_imported():
+        gc.freeze()
 
 
 def _postpone_first_collection() -> None:

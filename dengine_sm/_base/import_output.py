@@ -15,6 +15,12 @@ _STDERR = 2
 
 _diverted: set[Hashable] | None = None
 """What has been imported during the present command; None outside the command line."""
+_has_imported = False
+
+
+def has_imported() -> bool:
+    """Tell whether this process has begun to import a plugin, or a module that the user named."""
+    return _has_imported
 
 
 @contextmanager
@@ -38,6 +44,9 @@ def importing(what: Hashable) -> Iterator[None]:
     `what`. A later block is left alone, because it may run in a thread while the command prints
     its result.
     """
+    global _has_imported
+
+    _has_imported = True
     if _diverted is None or what in _diverted or sys.stderr is None:
         yield
         return
