@@ -107,7 +107,7 @@ def remember(
 def _settings(recipe: Recipe, survives: Survives) -> object:
     """Return a copy of the values that have to be equal for a trial to count again."""
     origin = recipe.origin
-    entry_point = origin.value if isinstance(origin, EntryPoint) else ""
+    entry_point = (origin.name, origin.value) if isinstance(origin, EntryPoint) else ()
     arguments = (origin.args, origin.keywords) if isinstance(origin, partial) else ()
 
     # A forked child needs a trial of its own, because a database may hang without its threads.

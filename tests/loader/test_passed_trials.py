@@ -230,6 +230,20 @@ def test_an_edited_entry_point_is_tried_again(site, use):
         use()
 
 
+def test_each_backend_of_one_module_has_a_trial_of_its_own(site, use):
+    engine = "lambda directory: toy_engine.Toy(directory, toy_engine.Options(pin=pin))"
+    backend = f"key_value_backend(pin, {engine}, survives=Survives.KILL)"
+    returned = f"(lambda pin: {backend})(name) for name in ('sound', 'broken')"
+    install(site, "sound", imports="import toy_engine", returned=returned)
+    entry_points = site / "toy_sound-1.0.dist-info" / "entry_points.txt"
+    entry_points.write_text("[dengine_sm]\nsound = toy_sound\nbroken = toy_sound\n")
+    importlib.invalidate_caches()
+    use("sound")
+
+    with pytest.raises(PluginError, match="breaks the contract"):
+        use("broken")
+
+
 def test_a_rival_that_was_installed_meanwhile_is_refused(site, use):
     use()
 
