@@ -177,8 +177,9 @@ class BranchWriter:
 
         # The closing objects of an earlier run are deleted before `confirm` looks for a fence, and
         # a successor creates its fence before it looks for closing objects. So either the successor
-        # waits, or this writer sees the fence before its node serves.
-        if source.interval_s and (closings := layout.list_closings(target, branch.number)):
+        # waits, or this writer sees the fence before its node serves. A writer that never hands
+        # over deletes them too, or a successor would believe that no commit was lost.
+        if closings := layout.list_closings(target, branch.number):
             target.delete_many(closings)
 
     @classmethod
