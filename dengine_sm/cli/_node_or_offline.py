@@ -64,7 +64,9 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._internal import core_of
 from dengine_sm.node._process_notes import with_local_checks
+from dengine_sm.node._start.downtime import count_downtime
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP
@@ -112,6 +114,7 @@ async def node_for(
     runs_code: bool,
     timeout_s: float = 0.0,
     question: Question | None = None,
+    counts_downtime: bool = False,
 ) -> AsyncIterator[Reached]:
     """Yield the address of a node that can answer a CLI command, or the answer itself.
 
@@ -154,6 +157,9 @@ async def node_for(
         # give the command another meaning than the service does.
         if runs_code and use is Use.WRITE:
             require_deployed(node)
+
+        if counts_downtime and data.kind is Kind.DIRECTORY:
+            await count_downtime(core_of(node))
 
         socket = scratch / "socket"
         # This server asks for no login, because the URL or the files give access to all data

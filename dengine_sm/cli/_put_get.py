@@ -54,6 +54,7 @@ def get(key: bytes, ask: Ask, as_json: bool) -> None:
 
     Exit code 1 if the key is absent.
     """
+    ask.counts_downtime = True
     value = ask(lambda client: client.get(key))
     if as_json:
         value_fields = {"value": None} if value is None else json_fields(value=value)
@@ -129,6 +130,7 @@ def scan(prefix: bytes, limit: int, ask: Ask, as_json: bool) -> None:
 
     With PREFIX, only keys that begin with it. All are read at one point in time.
     """
+    ask.counts_downtime = True
     # Read one entry more than the limit, to know whether there are more.
     entries = ask(lambda client: client.scan(prefix, limit=limit + 1)).entries
     facts = [json_fields(key=key, value=value) for key, value in entries[:limit]]

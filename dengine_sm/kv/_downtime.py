@@ -94,9 +94,13 @@ class Notes:
         """Find the notes of a state."""
         return cls(rows.scan(FIRST_NOTE, AFTER_NOTES))
 
+    def counts(self, lease: int) -> bool:
+        """Tell whether downtime counts for a lease; the caller has to leave sessions out."""
+        return 0 < self.first <= -lease
+
     def downtime_ms(self, lease: int) -> int:
         """Return the downtime that counts for a lease; the caller has to leave sessions out."""
-        if not 0 < self.first <= -lease:
+        if not self.counts(lease):
             return 0
         return self._sums_ms[bisect_left(self._lasts, -lease)]
 
