@@ -11,6 +11,7 @@ from releases.processes import LAST_RELEASE, Release, unpacked
 from support.etcd import run_etcd
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
@@ -98,7 +99,7 @@ def start(tmp_path):
         yield start
 
 
-@pytest.fixture(params=["etcd", "postgres"])
+@pytest.fixture(params=usually(["etcd", "postgres"]))
 def url(request, tmp_path):
     if request.param == "postgres":
         yield request.getfixturevalue("postgres_dsn")
