@@ -53,6 +53,7 @@ from dengine_sm.kv import (
     revision_of,
 )
 from dengine_sm.kv._commands import encode_put
+from dengine_sm.kv._downtime import may_be_note
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.kv._results import LEASE_NOT_FOUND, TOO_LARGE, Answer
 from dengine_sm.node._internal import core_of
@@ -357,8 +358,11 @@ class Etcd(Recipes, Auth):
     # Lease
 
     async def _change_lease(self, command: GrantLease | KeepAlive | RevokeLease) -> LeaseAnswer:
-        if not isinstance(command, GrantLease) and command.lease <= 0:
-            raise rejection(LEASE_NOT_FOUND)
+        if not isinstance(command, GrantLease):
+            lease = command.lease
+            if lease <= 0 or (may_be_note(lease) and await self._node.lease(lease) is None):
+                raise rejection(LEASE_NOT_FOUND)
+
         answer = decode_answer(await self._store.execute(command))
         assert isinstance(answer, LeaseAnswer)
         return answer

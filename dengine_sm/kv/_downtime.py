@@ -59,9 +59,14 @@ def first_note(number: int) -> bytes:
     return encode_command(GrantLease(NOTE_TTL_MS + number, _FIRST_ID))
 
 
+def may_be_note(lease: int) -> bool:
+    """Tell whether a note can have this id. A client may have chosen it too."""
+    return lease >> 40 == _FIRST_ID >> 40
+
+
 def is_note(lease: int, ttl_ms: int) -> bool:
     """Tell whether a lease is a note, and not a client's."""
-    return lease >> 40 == _FIRST_ID >> 40 and ttl_ms >> 48 == NOTE_TTL_MS >> 48
+    return may_be_note(lease) and ttl_ms >> 48 == NOTE_TTL_MS >> 48
 
 
 class Notes:
@@ -125,6 +130,12 @@ class Downtime:
         with self._view() as (rows, state):
             notes = Notes.read(rows)
             last = state.private_leases
+            # The note must not replace a client's lease, so the last key may miss this downtime.
+            while last not in notes.downtimes_ms and rows.get(
+                LEASE + lease_bytes(_FIRST_ID + last)
+            ):
+                last -= 1
+
             if not _has_key(rows, notes.first, last):
                 return None
             if (downtime_ms := measure(state.time_ms, state.elapsed_ms)) < _LEAST_MS:
