@@ -53,3 +53,12 @@ def test_exact_copies_keep_it(data, tmp_path):
 
     [status] = cli_json("status", "--target", data)
     assert dumped("--target", data, "--at", status["commit_index"]) == ["brief", "leased", "long"]
+
+
+@pytest.mark.parametrize("options", [[], ["--bump-revision", 0]], ids=["raised", "exact"])
+def test_the_time_before_the_backup_counts_after_a_restore(data, tmp_path, options):
+    cli("backup", tmp_path / "backup.tar", "--target", data)
+    cli("restore", tmp_path / "backup.tar", "--target", tmp_path / "restored", *options)
+
+    entries = cli_json("scan", "--target", tmp_path / "restored")
+    assert [entry["key"] for entry in entries] == ["leased", "long"]
