@@ -113,6 +113,8 @@ class LogClock:
         self._agreed_from_ms = -math.inf
         self._agreed_to_ms = math.inf
         """The range of `own_offset_ms` in which no other clock is far from this host's."""
+        self.others_joined_ms = math.inf
+        """The elapsed time at which the oldest of the other live nodes has started, if known."""
 
         self._wall_ms = 0
         self._has_warned = False
@@ -209,7 +211,15 @@ class LogClock:
         """Tell whether this host's clock is far from another one, or far behind the log's time."""
         wall_ms = self._source.wall_ms()
         is_agreed = self._agreed_from_ms <= wall_ms - self._source.boot_ms() <= self._agreed_to_ms
-        return not is_agreed or wall_ms < self._wall_ms - JUMP_MS
+        return not is_agreed or not self.has_say(wall_ms)
+
+    def has_say(self, wall_ms: int) -> bool:
+        """Tell whether a clock's reading is not far behind the log's newest entry."""
+        return wall_ms >= self._wall_ms - JUMP_MS
+
+    def is_long_after_entries(self) -> bool:
+        """Tell whether this host's clock is far ahead of the log's newest entry, if any."""
+        return 0 < self._wall_ms < self._source.wall_ms() - JUMP_MS
 
     def _corrected(self, wall_ms: int, boot_ms: int) -> int:
         """Return the median of the known clocks if `wall_ms` is far from it, and else `wall_ms`.
@@ -218,7 +228,7 @@ class LogClock:
         clocks the earlier counts, because a late timer does less harm than an early one.
         """
         times_ms = sorted([wall_ms, *(boot_ms + offset_ms for offset_ms in self._others_ms)])
-        times_ms = [ms for ms in times_ms if ms >= self._wall_ms - JUMP_MS] or times_ms
+        times_ms = [ms for ms in times_ms if self.has_say(ms)] or times_ms
         median_ms = times_ms[(len(times_ms) - 1) // 2]
         return median_ms if abs(wall_ms - median_ms) > JUMP_MS else wall_ms
 

@@ -76,6 +76,8 @@ class HostClocks:
         """Each known clock minus this host's boot clock, by the name of its node."""
         self._own_offset_ms = 0
         """This host's wall clock minus its boot clock, at the last question."""
+        self._joined_ms = 0
+        """The log's elapsed time at this node's start."""
 
         self._asked = _Question(-math.inf, None)
         self._is_read_back = False
@@ -103,6 +105,7 @@ class HostClocks:
         """
         clock = self._client.clock
         self._is_host = is_host and not clock.is_given
+        self._joined_ms = clock.elapsed_ms()
         self._follower.on_clock = self._follower.decoder.on_clock = self._note
         if clock.is_given:
             return
@@ -124,6 +127,10 @@ class HostClocks:
 
     def _is_decided(self) -> bool:
         """Tell whether all other nodes have answered, or most clocks agree with this host's."""
+        if not self._has_server_clock and self._client.clock.is_long_after_entries():
+            # One slow clock may have dated the entries, and only its answer shows that.
+            return self._others <= self._answered
+
         own_ms = self._client.clock.own_offset_ms()
         agreeing = 1 + sum(abs(ms - own_ms) <= JUMP_MS for ms in self._offsets_ms.values())
         total = 1 + len(self._others) + self._has_server_clock
@@ -156,7 +163,8 @@ class HostClocks:
         # The flag is cleared first, because another question may be read during the append.
         self._owes_answer = False
         try:
-            await self._appender.offer(pack_clock(self._node, self._reading(), is_question=False))
+            answer = pack_clock(self._node, self._reading(), self._joined_ms, is_question=False)
+            await self._appender.offer(answer)
         except Exception:
             self._owes_answer = True
             raise
@@ -188,7 +196,7 @@ class HostClocks:
         self._is_read_back = False
         self._answered.clear()
         self._owes_answer = False
-        await append(pack_clock(self._node, self._asked.wall_ms, is_question=True))
+        await append(pack_clock(self._node, self._asked.wall_ms, self._joined_ms, is_question=True))
 
         if not self._has_server_clock and self._others - self._upgraded:
             await append(pack_roll_call(self._node, is_question=True))
@@ -230,6 +238,8 @@ class HostClocks:
         self._upgraded.add(reading.node)
         if is_recent and self._is_read_back:
             self._take(reading.node, reading.wall_ms)
+            clock = self._client.clock
+            clock.others_joined_ms = min(clock.others_joined_ms, reading.joined_ms)
 
         if reading.is_question:
             self._owes_answer = True
@@ -267,12 +277,12 @@ class HostClocks:
         return None if offset_ms is None else offset_ms + self._client.clock.boot_ms()
 
     def earliest_ms(self) -> int:
-        """Return the earliest present time among the hosts whose clocks count as right."""
+        """Return the earliest present time among the hosts whose clocks have a say."""
         clock = self._client.clock
         now_ms, _ = clock.present()
         boot_ms = clock.boot_ms()
         times_ms = (boot_ms + ms for node, ms in self._offsets_ms.items() if node != _SERVER)
-        return min([now_ms, *(ms for ms in times_ms if ms > now_ms - JUMP_MS)])
+        return min([now_ms, *filter(clock.has_say, times_ms)])
 
     def warning(self) -> str:
         """Name each known clock that is wrong, for the status; empty if there is none."""

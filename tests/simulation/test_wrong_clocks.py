@@ -209,3 +209,18 @@ async def test_a_skew_is_no_downtime(cluster):
     await asyncio.sleep(5.5)
 
     assert await keys_of(second) == [b"key"]
+
+
+@pytest.mark.parametrize("has_slow_host_stopped", [False, True])
+@scenario
+async def test_a_slow_clock_that_is_corrected_is_no_downtime(cluster, has_slow_host_stopped):
+    cluster.servers.skew_s = -DAY_S
+    slow = await join(cluster, -DAY_S, "file")
+    await join(cluster, machine="file")
+    await send(slow, Put(b"key", b"", 3_600_000))
+
+    if has_slow_host_stopped:
+        await slow.stop()
+    cluster.servers.jump(DAY_S)
+
+    assert await keys_of(await join(cluster, machine="file")) == [b"key"]

@@ -81,6 +81,9 @@ class _KeysAfterDowntime:
     def _downtime_since(self, time_ms: int, elapsed_ms: int) -> int:
         """Return how much more time has passed since an entry than the elapsed time shows."""
         clock = self._core.clock
+        if clock.others_joined_ms < elapsed_ms:
+            return 0  # a node has run ever since, whatever the wall clocks say
+
         self._clock_offset_ms = clock.offset_ms()
         if (log := self._core.log_abilities.unwrapped) is not None:
             reached_ms = log.elapsed_without_downtime_ms(time_ms, elapsed_ms)
