@@ -70,7 +70,9 @@ class Lives:
 
 
 @pytest.fixture
-def lives(tmp_path):
+def lives(tmp_path, monkeypatch):
+    # These writers stop cleanly, but do not say so. A takeover would add an entry for the revision.
+    monkeypatch.setattr(Takeover, "_is_handed_over", lambda _: True)
     return Lives(tmp_path)
 
 
