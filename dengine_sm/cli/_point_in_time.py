@@ -117,6 +117,7 @@ def _sealing(
     end = range_of(log, None, None).last
     if not is_confirmed:
         prompt = f"{log.name} is sealed for good, so no host serves from it again. Go on?"
+        click.echo("note: --yes answers the next question in a script", err=True)
         click.confirm(prompt, abort=True, err=True)
 
     with replacing_log(log, data_dir, log_range, end, "restore") as staging_dir:

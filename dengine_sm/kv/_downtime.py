@@ -130,10 +130,9 @@ class Downtime:
         with self._view() as (rows, state):
             notes = Notes.read(rows)
             last = state.private_leases
+
             # The note must not replace a client's lease, so the last key may miss this downtime.
-            while last not in notes.downtimes_ms and rows.get(
-                LEASE + lease_bytes(_FIRST_ID + last)
-            ):
+            while last not in notes.downtimes_ms and _has_lease(rows, _FIRST_ID + last):
                 last -= 1
 
             if not _has_key(rows, notes.first, last):
@@ -193,6 +192,10 @@ class Downtime:
             notes = Notes.read(rows)
             lasts = takewhile(lambda n: not _has_key(rows, notes.first, n), notes.downtimes_ms)
             return [encode_command(RevokeLease(_FIRST_ID + last)) for last in lasts]
+
+
+def _has_lease(rows: Rows, lease: int) -> bool:
+    return rows.get(LEASE + lease_bytes(lease)) is not None
 
 
 def _has_key(rows: Rows, first: int, last: int) -> bool:
