@@ -41,6 +41,8 @@ Slot: TypeAlias = tuple[bytes, Any]
 """Where a value is in the state: the key of its field's row, and its place within the field, such
 as a list position or a table's sort key.
 """
+Save: TypeAlias = Callable[[Any, "Tracked"], object]
+"""Writes a tracked value back to its place within a field."""
 
 _SWEPT = 64
 """The number of values that a query loads between two evictions of those it no longer uses."""
@@ -59,7 +61,7 @@ _QUADRATIC = (
 class Tracked:
     """A mutable value that a call has read or stored, and what is needed to save changes to it.
 
-    `row` is the value's stored form, and `save(place, value)` writes the value back to its
+    `row` is the value's stored form, and `save(place, tracked)` writes the value back to its
     container. `is_assigned` says that the call has stored the value, and not only read it.
     """
 
@@ -70,7 +72,7 @@ class Tracked:
         value: Any,
         row: bytes,
         column: Column,
-        save: Callable[[Any, Any], object],
+        save: Save,
         contents: Any = None,
         *,
         is_assigned: bool = False,
@@ -94,6 +96,16 @@ class Tracked:
         saved = Tracked(self.value, row, self.column, self.save, is_assigned=self.is_assigned)
         saved.first_row = self.first_row
         return saved
+
+    def as_decoded(self, row: bytes, default: object) -> object:
+        """Return a new value like the one decoded from `row`, which is faster than decoding again.
+
+        The result is `default` unless the value is a flat record that was decoded from this row.
+        """
+        is_decoded = not self.is_assigned and self.row is self.first_row and self.row == row
+        if not is_decoded or self.contents is None or self.column.contents_cache is None:
+            return default
+        return self.column.contents.rebuild(self.contents)  # type: ignore[misc, union-attr]  # a column with this cache has both
 
     def has_changed(self) -> bool:
         """Tell whether the value has changed since it was decoded from its row.
@@ -174,13 +186,11 @@ class IdentityMap:
                 call.objects.record([tracked.value])
         return tracked
 
-    def load(
-        self, slot: Slot, row: bytes, column: Column, save: Callable[[Any, Any], object]
-    ) -> Any:
+    def load(self, slot: Slot, row: bytes, column: Column, save: Save) -> Any:
         """Return the decoded value of the row at `slot`, and track the value for changes.
 
         While the value is tracked, each call for that slot returns the same object. If the value is
-        changed, `save(place, value)` will write it back.
+        changed, `save(place, tracked)` will write it back.
         """
         tracked = self._note(slot) if self._calls else self._held.get(slot)
         if tracked is not None:
@@ -320,7 +330,7 @@ class IdentityMap:
         try:
             if has_changed := tracked.has_changed():
                 row = tracked.column.pack(tracked.value)
-                tracked.save(place, tracked.value)
+                tracked.save(place, tracked)
                 tracked = tracked.saved_as(row)
                 self.put((field, place), tracked)
         except (TypeError, ValueError):  # the value may be valid by the end of the command
@@ -356,7 +366,7 @@ class IdentityMap:
             for (_, place), tracked in held.items():
                 try:
                     if tracked.has_changed():
-                        tracked.save(place, tracked.value)
+                        tracked.save(place, tracked)
                         self._has_stored = True
                 except WRONG_VALUE as exc:
                     tracked.save.__self__._name_place(exc, place)  # type: ignore[attr-defined]  # a method
@@ -445,7 +455,7 @@ class IdentityMap:
             arguments.restore(arguments.keys() - self._objects())
 
 
-_UNUSED = Tracked([], b"", PLAIN, PLAIN.replacing)
+_UNUSED = Tracked([], b"", PLAIN, lambda *_: None)
 _FEWEST_REFERENCES = getrefcount(_UNUSED.value)
 """The reference count of a value that only the identity map holds."""
 
@@ -492,9 +502,9 @@ class TrackingDict(_Tracking, StateDict[K, V]):
 
     __slots__ = ("identity_map",)
 
-    def _save(self, item: bytes, value: V) -> None:
+    def _save(self, item: bytes, tracked: Tracked) -> None:
         old = self._present(self._rows.get(item))
-        row = self._values.replacing(self._values.pack(value), old[8:])
+        row = self._values.replacing(self._values.pack(tracked.value), old[8:])
         self._rows.update({item: old[:8] + row})
 
     def _name_place(self, error: Exception, item: bytes) -> None:
@@ -523,13 +533,12 @@ class TrackingList(_Tracking, StateList[V]):
 
     __slots__ = ("identity_map",)
 
-    def _save(self, position: int, value: V) -> None:
+    def _save(self, position: int, tracked: Tracked) -> None:
         header = self._header()
         column = self._values
         index = position - header[1]
-        super()._splice(
-            index, index + 1, [column.replacing(column.pack(value), self._row(header, index))]
-        )
+        row = column.replacing(column.pack(tracked.value), self._row(header, index))
+        super()._splice(index, index + 1, [row])
 
     def _name_place(self, error: Exception, position: int) -> None:
         self._label.add_row(error, position - self._header()[1])
