@@ -33,6 +33,9 @@ class NeedsCodeError(ConfigError):
 
 
 _WITHOUT_DURABILITY = "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF;"
+_CACHE_BYTES = 1 << 20
+_BYTES_PER_ROW = 200
+"""Roughly what Python needs for a cached row, besides its value."""
 _OLD_CALLS = (
     "this part of the history has the calls of release 6286cdb, which need the application's "
     "code; choose a later point in time, or use 'dengine-sm restore --until'"
@@ -93,6 +96,36 @@ class PastRows:
         """
         yield from effects.commits(self, self.write, chunk)
         self._report(sum(len(entry.data) for entry in chunk))
+
+
+class CachedRows:
+    """Keeps the rows that were read lately, of a state that no longer changes.
+
+    A migration reads each row and its table's header several times, and `PastRows` would run a
+    query for each read. A reader that takes each row once, such as `export`, is faster without it.
+    """
+
+    def __init__(self, rows: Rows) -> None:
+        self._rows = rows
+        self._cached: dict[bytes, bytes | None] = {}
+        self._size_bytes = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of a row."""
+        if key in self._cached:
+            return self._cached[key]
+
+        if self._size_bytes > _CACHE_BYTES:
+            self._cached.clear()
+            self._size_bytes = 0
+
+        row = self._cached[key] = self._rows.get(key)
+        self._size_bytes += _BYTES_PER_ROW + len(row or b"")
+        return row
+
+    def scan(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows of a range."""
+        return self._rows.scan(start, stop)
 
 
 def require_rows(snapshot: Path) -> None:
