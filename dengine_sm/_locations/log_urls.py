@@ -22,7 +22,7 @@ from dengine_sm._base import inputs, location_text
 from dengine_sm._base.defaults import DATA_DIR, is_given
 from dengine_sm._base.log_once import warn_once
 from dengine_sm._base.os_errors import needing
-from dengine_sm._base.password_masking import is_secret_name
+from dengine_sm._base.password_masking import is_secret_name, masked
 from dengine_sm.config import ENV_PREFIX, LogSection, NodeConfig
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import LogBackend, find, find_by_scheme, structure_options, without_secrets
@@ -128,8 +128,11 @@ def _refuse_unexpanded(engine: str, options: Mapping[str, object], names: Iterab
             continue
 
         # The type of an option decides whether it is expanded, as a path is.
-        structured = structure_options(find(LogBackend, engine), options)
-        if _has_variable(getattr(structured, name, options[name])):
+        backend = find(LogBackend, engine)
+        value = getattr(structure_options(backend, options), name, options[name])
+
+        # The plugin may declare the option as a secret, and an address may have a login.
+        if _has_variable(masked({name: value}, backend.options)[name]):
             raise ConfigError(
                 f"log.options.{name}: has a variable, which is not expanded there; give the value "
                 f"itself in the variable {ENV_PREFIX}LOG__OPTIONS__{name.upper()}. If the name of "
