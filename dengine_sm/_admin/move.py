@@ -20,7 +20,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.restore import restore_range, seed_log
+from dengine_sm._admin.restore import restore_range, seed_log, wait_for_term
 from dengine_sm._admin.temporary_node import TEMPORARY_NAME
 from dengine_sm._admin.verify import verify_directory
 from dengine_sm._backup.ownership import NOTE_FILE
@@ -68,6 +68,8 @@ def to_log(
 
         # The snapshot comes first, so that a directory that cannot be read creates no log.
         snapshot = take()
+        wait_for_term(snapshot)
+
         may_create = config.log.create and earlier_move is None
         with on_servers(config, scratch, may_create=may_create, may_be_filling=True) as log:
             name = log.name

@@ -67,3 +67,15 @@ def test_a_seed_replays_the_log_of_restored_keys(tmp_path, url):
     cli("cluster", "seed", tmp_path / "before", "--target", f"{url}_new")
 
     assert run("file", tmp_path / "new", f"{url}_new") == b"2"
+
+
+@pytest.mark.parametrize("command", ["move", "cluster seed"])
+def test_data_whose_term_is_a_moment_ahead_fills_a_new_log(tmp_path, url, command):
+    run("file", tmp_path / "data", url, [encode_command(Put(b"last", b"1"))])
+    cli("restore", url, "--target", tmp_path / "0")
+    for number in (1, 2):  # each restore begins another term
+        cli("restore", tmp_path / str(number - 1), "--target", tmp_path / str(number))
+
+    cli(*command.split(), tmp_path / "2", "--target", f"{url}_new")
+
+    assert run("file", tmp_path / "new", f"{url}_new") == b"1"
