@@ -166,7 +166,7 @@ def test_sees_every_acknowledged_write_after_a_kill(data, backend, read_caches):
         os.truncate(data / "state-1" / "state.sqlite-wal", int(size))
 
     assert count_in(data) == 1004
-    assert len(read_caches) == (backend == "lmdb")  # no node has checked its pages
+    assert len(read_caches) == (backend in ("lmdb", "sqlite"))  # no node has checked its pages
 
 
 @pytest.mark.parametrize("backend", usually(ENGINES, "lmdb"))

@@ -6,7 +6,7 @@ instead, and keeps that cache until the connection is closed:
 
 - The engine's plugin is not installed, or `state-*` belongs to another user or is not writable.
 - No node runs, and the next node would have to check the files before it trusts them. That is so on
-  `lmdb` after a kill, or after a clean stop with less than 16 MiB.
+  `lmdb` and `sqlite` after a kill, and on `lmdb` after a clean stop with less than 16 MiB.
 - A query finds damage, or the log has over 256 entries that the files do not have yet.
 - The files grow by 64 MiB during one query. Until then, `sqlite` may delay a few writes by 50 ms.
 
