@@ -5,10 +5,11 @@ import asyncio
 import pytest
 from conformance.stores import Unsynced
 from support.cli import cli, cli_json
+from support.tallies import Tally
 from support.variants import spread, usually
 from support.wallets import crash, node_of
 
-from dengine_sm import ConfigError, Machine, SimpleStateMachine, SnapshotError, connect
+from dengine_sm import ConfigError, Machine, NodeBuilder, SimpleStateMachine, SnapshotError, connect
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._traits import Traits, traits_of
 from dengine_sm.config import BackupSection
@@ -201,3 +202,10 @@ def test_another_class_with_the_name_of_the_store_has_to_say_what_it_is(declared
 
     Own.has_key_value_commands = declared
     assert traits_of(Own()).kind is kind
+
+
+def test_the_loader_names_an_ambiguous_format_and_no_method():
+    ambiguous = type("Ambiguous", (Tally,), {"snapshot_format": "kv/1"})
+
+    with pytest.raises(ConfigError, match=r"^Ambiguous has the snapshot_format 'kv/1'"):
+        NodeBuilder().state_machine(ambiguous).source()
