@@ -37,6 +37,8 @@ async def compared(tmp_path):
         for name, step, format in zip("abc", steps, formats, strict=False):
             declared = {"step": step, "snapshot_format": format}
             declared |= {"same_commands_as": formats, "readable_formats": formats}
+            if format.startswith("kv/"):
+                declared["has_key_value_commands"] = True
             logs.append(SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db")))
             builder = NodeBuilder(NodeConfig(NodeSection(name=name, data_dir=tmp_path / name)))
             builder.state_machine(type("Tally", (Tally,), declared)).commit_log(logs[-1])

@@ -448,7 +448,8 @@ async def test_a_cluster_begins_with_the_state_of_a_node(server: Servers, tmp_pa
     embedded = NodeBuilder(NodeConfig(node=NodeSection(data_dir=tmp_path / "old")))
     async with embedded.clock(clock).build() as node:
         clock.advance(1_000_000)
-        await node.propose(encode_command(Put(b"short", b"1", ttl_ms=8000)))
+        await node.propose(encode_command(GrantLease(8000, 7)))
+        await node.propose(encode_command(Put(b"short", b"1", lease=7)))
         await node.propose(put(b"k"))
         await node.take_snapshot()
     with pytest.raises(CommitLogError, match="cluster seed"):
