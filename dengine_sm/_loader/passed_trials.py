@@ -1,7 +1,8 @@
 """Remembers the trial runs that have passed in this process, so that a further start skips them.
 
 A trial is skipped if the machine has equal options and unchanged code. Its code is unchanged while
-each attribute of its classes, and of the modules in their packages, is still the same object.
+each attribute of its classes, and of their modules, is still the same object. For an installed
+plugin, all modules in the packages of those classes count.
 
 A change inside an attribute's value, such as a new item of a dict, therefore goes unnoticed.
 """
@@ -123,13 +124,20 @@ def _code_of(recipe: Recipe, sample: StateMachine) -> list[object]:
     objects: list[object] = [*classes]
     module_names = [cls.__module__ for cls in classes]
     if isinstance(recipe.origin, EntryPoint):
-        module_names.append(recipe.origin.module)
+        modules = _modules_beside([*module_names, recipe.origin.module])
     else:
         factory = recipe.origin.func if isinstance(recipe.origin, partial) else recipe.origin
         objects.append(factory)
-        module_names.append(getattr(factory, "__module__", ""))
+        # A program's own package may be so large that looking at it costs more than the trial.
+        modules = _modules_named([*module_names, getattr(factory, "__module__", "")])
 
-    return objects + _attributes_of([*classes, *_modules_beside(module_names)])
+    return objects + _attributes_of([*classes, *modules])
+
+
+def _modules_named(names: Iterable[str]) -> list[ModuleType]:
+    """Return these modules, without those of the standard library and of dengine-sm."""
+    modules = (sys.modules.get(name) for name in dict.fromkeys(names) if _package_of(name))
+    return [module for module in modules if isinstance(module, ModuleType)]
 
 
 def _modules_beside(names: Iterable[object]) -> list[ModuleType]:

@@ -6,9 +6,11 @@ import os
 import sys
 import weakref
 from functools import partial
+from types import ModuleType
 
 import pytest
 from loader.toy_plugins import install
+from support.sums import Sum
 
 from dengine_sm import Machine, NodeConfig, PluginError, StorageError, command, connect
 from dengine_sm._loader import trial_run
@@ -331,3 +333,15 @@ def test_a_remembered_trial_keeps_no_variable_of_the_program_alive(site):
     gc.collect()
 
     assert reference() is None
+
+
+def test_the_other_modules_of_a_programs_package_are_not_looked_at(trials, monkeypatch):
+    neighbour = ModuleType("support.neighbour")
+    monkeypatch.setitem(sys.modules, neighbour.__name__, neighbour)
+    machine = type("Own", (Sum,), {})
+    given_machine(machine, StateMachineSection())
+
+    neighbour.changed = object()
+    given_machine(machine, StateMachineSection())
+
+    assert len(trials) == 1
