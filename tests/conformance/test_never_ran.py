@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import json
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -85,7 +86,7 @@ class TestCounter(StateMachineTests):
 """
 EXPECTED = ["counter.py:17-18: self.total = 0  # never", "rules.py:6: return 0  # never"]
 LATE = """
-from conformance.segments import SegmentEngine
+from segments import SegmentEngine
 
 TRACED = []
 
@@ -225,13 +226,16 @@ def test_a_suite_names_them_for_an_engine_too_and_joins_its_workers(project):
 @pytest.mark.skipif(sys.platform != "linux", reason="power failures need strace")
 @pytest.mark.parametrize("flags", ["", pytest.param("-n 2", marks=pytest.mark.exhaustive)])
 def test_a_pass_names_a_write_that_met_a_kill_but_no_power_failure(flags, tmp_path):
+    # Only the first four places get a line of their own, in the order of their files' paths.
+    shutil.copy(Path(__file__).with_name("segments.py"), tmp_path)
     (tmp_path / "late.py").write_text(LATE)
     (tmp_path / "test_late.py").write_text(PARTS)
 
     output = run(f"pytest {flags} -o pythonpath={Path(__file__).parents[1]}", tmp_path).stdout
 
     assert "never met a kill" not in output
-    assert listed(output.partition("never met a power failure")[2], "TestLate") == [
+    missed = listed(output.partition("never met a power failure")[2], "TestLate")
+    assert [place for place in missed if place.startswith("late.py")] == [
         "late.py:14: self.roll_over()",
         "late.py:20: self.log.flush()  # late",
     ]
