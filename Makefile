@@ -48,7 +48,7 @@ test: $(INSTALLED)
 	$(PYTEST) -m 'not slow'
 
 # The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
-KERNEL_TESTS := $(addprefix tests/,backup base loader log node simple storage) $(wildcard tests/test_*.py)
+KERNEL_TESTS := $(addprefix tests/,adapters base config log node plugins snapshots storage) $(wildcard tests/test_*.py)
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)
 
@@ -69,7 +69,7 @@ test-peers: $(INSTALLED)
 test-python: $(INSTALLED)
 	$(PYTEST) -m 'not slow or every_python' tests/application tests/connect/test_connect.py \
 	  tests/test_imports.py tests/test_type_hints.py \
-	  tests/simple/test_plain.py tests/simple/test_simple_names.py tests/log/test_tls_authorities.py \
+	  tests/adapters/test_plain.py tests/adapters/test_simple_names.py tests/log/test_tls_authorities.py \
 	  plugins/dengine-sm-sqlite/tests/test_sqlite_without_close.py \
 	  $$($(BIN)/python -c 'import dengine_sm_rocksdb' 2>/dev/null && echo $(ROCKSDB)/tests) \
 	  $(patsubst %,--ignore-glob='*%*',_deploy _older_ _rolled_back _schema _http _ways_to_call)
@@ -173,12 +173,12 @@ proto:
 	.venv-proto/bin/python -m pip install --quiet --disable-pip-version-check \
 	  'grpcio-tools==1.80.0' 'setuptools<81'
 	.venv-proto/bin/python -m grpc_tools.protoc -I. --python_out=. --pyi_out=. \
-	  $(wildcard dengine_sm/api/*.proto)
+	  $(wildcard dengine_sm/_rpc/api/*.proto)
 	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/server/_standard \
 	  --descriptor_set_out=dengine_sm/server/_standard/standard.binpb \
 	  health.proto reflection.proto
-	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/etcd/proto \
-	  --descriptor_set_out=dengine_sm/etcd/api.binpb \
+	.venv-proto/bin/python -m grpc_tools.protoc -Idengine_sm/_rpc/etcd/proto \
+	  --descriptor_set_out=dengine_sm/_rpc/etcd/api.binpb \
 	  auth.proto kv.proto rpc.proto lock.proto election.proto
 
 $(DEMO_INSTALLED): $(wildcard requirements/*.txt) pyproject.toml $(PLUGINS:%=%/pyproject.toml)

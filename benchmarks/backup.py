@@ -28,11 +28,11 @@ from unittest.mock import patch
 
 from benchmarks.measure import command_line, report
 from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command, connect
-from dengine_sm._backup import shipper, targets
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError
 from dengine_sm.cli import main
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.node._backup import shipper, targets
 
 _COMMITS, _FULL_SPEED_S = 10_000, 8.0
 _REQUEST_S, _BYTES_PER_S, _PAGE_NAMES = 0.03, 20e6, 1000

@@ -46,7 +46,7 @@ from dengine_sm import (
     command,
     connect,
 )
-from dengine_sm._base.platform import IS_FREE_THREADED
+from dengine_sm._base.system.platform import IS_FREE_THREADED
 
 _KEYS, _ROUND_S = 100, 3.0
 _LEAST_SHARE, _ATTEMPTS = 0.93, 3

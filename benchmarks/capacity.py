@@ -45,9 +45,9 @@ from benchmarks.peers_servers import (
 )
 from benchmarks.servers import PORT, own
 from dengine_sm import ClientError, NodeConfig
-from dengine_sm._history.shared_log import on_servers
-from dengine_sm._locations.log_urls import with_url
+from dengine_sm._tools.history.shared_log import on_servers
 from dengine_sm.client import BlockingClient
+from dengine_sm.plugins._locations.log_urls import with_url
 
 _MIB = 1 << 20
 _VALUE_BYTES = 64 << 10

@@ -24,10 +24,10 @@ from pathlib import Path
 from benchmarks.measure import command_line, compare
 from benchmarks.servers import LOGS, PORT, own, start_etcd
 from dengine_sm import NodeConfig
+from dengine_sm._rpc import Channel
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.cli._app import run_async
 from dengine_sm.config import LogSection, NodeSection, ServerSection, config_to_toml
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import Channel
 
 _CLIENTS, _ROUND_S = (1, 100), 0.5
 _LOADS = ("puts", "linearizable reads")

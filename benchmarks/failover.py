@@ -35,10 +35,10 @@ from dengine_sm_postgres._local import LocalServer
 from benchmarks.measure import command_line, report, spread
 from benchmarks.servers import own
 from dengine_sm import Node, NodeBuilder, NodeConfig
+from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.config import LogSection, NodeSection, ServerSection
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.rpc import Channel, RpcError
 
 _ROUNDS = 3
 _PORT = 19_181

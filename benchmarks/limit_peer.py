@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 from psycopg import pq
 
 from benchmarks.custom_machine import KEYS, VALUE, in_threads, next_key, rows_of
-from dengine_sm.etcd.messages import pb
+from dengine_sm._rpc.etcd import pb
 
 _GATHER_S = 0.002
 _SCHEMA = b"""

@@ -31,18 +31,19 @@ import attrs
 
 from benchmarks.oversized_machines import Printer
 from dengine_sm import DEngineError, NodeBuilder, NodeConfig
-from dengine_sm._base import inputs, json_text, limits
+from dengine_sm._base import limits
 from dengine_sm._base.codec import encode
-from dengine_sm.api import field_head
-from dengine_sm.application._hosted.server import arguments
+from dengine_sm._base.text import inputs, json_text
+from dengine_sm._rpc import Channel, Limits, RpcError
+from dengine_sm._rpc.api import field_head
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.cli import _load, _load_file, _load_line
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import _gateway, _kv, _watch
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Delete, Transaction, encode_command
 from dengine_sm.kv._commands import MOST_LEVELS
-from dengine_sm.rpc import Channel, Limits, RpcError
+from dengine_sm.server._application import arguments
+from dengine_sm.server._etcd import _gateway, _kv, _watch
 from dengine_sm.snapshots import _archive
 
 TIMES = 10

@@ -19,8 +19,8 @@ from pathlib import Path
 import psutil
 
 from benchmarks.measure import ROUNDS, report, spread
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import Channel, Limits
+from dengine_sm._rpc import Channel, Limits
+from dengine_sm._rpc.etcd import pb
 
 _BACKENDS = ("rocksdb", "sqlite", "memory")
 _SIZES = (20_000, 200_000)

@@ -25,8 +25,8 @@ from dengine_sm_etcd._peers.options import PeersLogOptions
 from dengine_sm_etcd._peers.secret import read_secret
 
 from dengine_sm import ClientError, Machine, command, connect
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import RpcError
+from dengine_sm._rpc import RpcError
+from dengine_sm._rpc.etcd import pb
 
 T = TypeVar("T")
 

@@ -32,7 +32,7 @@ _FIXED_CACHES = (
     ("dengine_sm.storage._pages", "_CACHED_BYTES", 2 * _MIB),
     ("dengine_sm.application._containers.btree", "_CACHED_PAGES", 128),
     ("dengine_sm.application._containers.layout", "_CACHE_BYTES", _MIB // 16),
-    ("dengine_sm.application._hosted.connect.feed", "_KEPT_BYTES", _MIB // 2),
+    ("dengine_sm._connect.application.feed", "_KEPT_BYTES", _MIB // 2),
     ("dengine_sm_rocksdb._deletes", "_MOST_KEYS", 256),
     ("dengine_sm_rocksdb._limits", "ROW_CACHE_BYTES", _MIB),
 )

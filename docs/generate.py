@@ -29,11 +29,10 @@ import click
 from prometheus_client.core import Metric
 
 from dengine_sm import Machine, NodeBuilder, after_commit, backup, command, config, contract, task
-from dengine_sm._loader.origins import PluginStatus
-from dengine_sm.application._hosted.conformance.suite import MachineTests
 from dengine_sm.application._refused_code import RefusedCode
 from dengine_sm.cli import _exit_codes, _index, main
 from dengine_sm.conformance import _suite
+from dengine_sm.conformance._application.suite import MachineTests
 from dengine_sm.conformance._backup_target import suite as target_suite
 from dengine_sm.conformance._harness import findings
 from dengine_sm.conformance._log_store import suite as store_suite
@@ -42,6 +41,7 @@ from dengine_sm.log import store
 from dengine_sm.log._embedded.writer import FileLogOptions
 from dengine_sm.node._internal import core_of
 from dengine_sm.plugins import CliCommand, find
+from dengine_sm.plugins._loader.origins import PluginStatus
 from dengine_sm.server import _http, _metrics
 
 REFERENCE = Path(__file__).resolve().parent / "reference"

@@ -46,7 +46,7 @@ DRAW_LIMIT_S = 90 * 60
 
 NEARBY_TESTS = {
     "connect/calls overload connect/custom connect/serving connect/test_connect.py": """
-        _base/waiters.py
+        _base/concurrency/waiters.py
         _connect/calls/command_queue.py
         _connect/calls/command_socket.py
         _connect/calls/dispatcher.py
@@ -55,8 +55,8 @@ NEARBY_TESTS = {
         _connect/calls/series_caller.py
         _connect/custom/call_server.py
         _connect/custom/sender.py
-        application/_hosted/connect/call_server.py
-        application/_hosted/connect/sender.py
+        _connect/application/call_server.py
+        _connect/application/sender.py
     """,
     "connect": """
         _connect/connection.py
@@ -66,7 +66,7 @@ NEARBY_TESTS = {
         _connect/opener.py
         _connect/primary/node_runner.py
         _connect/target.py
-        application/_hosted/connect/connection.py
+        _connect/application/connection.py
     """,
     "application/runtime overload application/tasks node": """
         application/_node_side/commit_loop.py
@@ -93,8 +93,8 @@ NEARBY_TESTS = {
         node/_upgrade.py
     """,
     "backup node/start": "node/_auto_restore.py",
-    "simple node": "_simple/runner.py _simple/thread.py",
-    "loader": "_loader/load.py",
+    "simple node": "_adapters/simple/runner.py _adapters/simple/thread.py",
+    "loader": "plugins/_loader/load.py",
     "log node": "log/_embedded/writer.py log/_snapshot_exchange.py log/shared.py",
     "storage kv node/snapshots": """
         kv/_all_rows.py
@@ -248,7 +248,7 @@ def main():
     if not mutants:
         sys.exit(
             f"no mutant is left whose name contains {arguments.matching!r}. A name begins like "
-            "'_loader/load.py given_machine:', and NEARBY_TESTS lists the files."
+            "'plugins/_loader/load.py given_machine:', and NEARBY_TESTS lists the files."
         )
 
     sources = [source_of(mutant) for mutant in mutants]

@@ -17,9 +17,9 @@ from support.effort import EFFORT
 from support.wallets import node_of
 
 from dengine_sm import Machine, SimpleStateMachine, Table, command, connect, query
-from dengine_sm._base.loop_thread import LoopThread
-from dengine_sm._base.platform import IS_FREE_THREADED
-from dengine_sm._base.threads import Worker
+from dengine_sm._base.concurrency.loop_thread import LoopThread
+from dengine_sm._base.concurrency.threads import Worker
+from dengine_sm._base.system.platform import IS_FREE_THREADED
 from dengine_sm.storage._memory import MemoryEngine
 
 free_threaded = pytest.mark.skipif(not IS_FREE_THREADED, reason="needs free-threaded Python")

@@ -37,7 +37,7 @@ def test_the_import_hook_never_initializes_sysconfig_itself():
     assert python(f"import pytest, dengine_sm; {ask_no_more}; import dengine_sm.kv, wave") == ""
 
 
-@pytest.mark.parametrize("package", ["", ".kv", ".rpc", ".client", ".cli"])
+@pytest.mark.parametrize("package", ["", ".kv", "._rpc", ".client", ".cli", ".node", ".server"])
 def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     module = importlib.import_module(f"dengine_sm{package}")
     tree = ast.parse(Path(module.__file__).read_text())
@@ -69,7 +69,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     ("words", "unwanted"),
     [
         ("--help", "application node plugins config client"),
-        ("get key --target 127.0.0.1:0", "application node plugins config storage.engine etcd"),
+        ("get key --target 127.0.0.1:0", "application node plugins config storage.engine server"),
     ],
 )
 def test_a_small_command_loads_only_what_it_needs(words, unwanted):
@@ -87,7 +87,8 @@ START = """
 import sys
 from dengine_sm import connect
 {machine}
-unused = ("dengine_sm.etcd", "dengine_sm.server._standard", "prometheus_client", "cattrs", {more})
+unused = ("dengine_sm.server._etcd", "dengine_sm.server._standard", {more})
+unused += ("prometheus_client", "cattrs")
 with (counter := connect(Counter, {directory!r})).serve():
     counter.execute({command})
     print([name for name in sys.modules if name.startswith(unused)])
@@ -152,7 +153,7 @@ def test_no_module_imports_a_test_module():
 def test_the_command_line_postpones_only_its_first_garbage_collection():
     code = """
 import gc
-from dengine_sm import _script
+from dengine_sm.cli import _script
 
 usual = gc.get_threshold()
 _script._postpone_first_collection()

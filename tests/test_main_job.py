@@ -115,7 +115,7 @@ def test_these_processes_cannot_import_a_machine(python):
 
 
 def test_a_node_needs_only_the_kernel(tmp_path):
-    later_tiers = "application kv users etcd server client rpc _connect _admin _history cli"
+    later_tiers = "application kv server client _rpc _connect _tools _mirror cli"
 
     output = Without(tmp_path, *later_tiers.split()).run("-c", NODE)
 

@@ -11,8 +11,8 @@ import pytest
 from support.cli import cli
 
 from dengine_sm import ConfigError, load_config, plugins
-from dengine_sm._base.structuring import structure
 from dengine_sm.config import LogSection, NodeConfig, ServerSection, parse_options
+from dengine_sm.config._structuring import structure
 
 SECRET = "hunter2-" * 15
 CONFIG = f"""

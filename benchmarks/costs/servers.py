@@ -14,7 +14,11 @@ import grpc
 from google.protobuf.message import Message
 
 from benchmarks.costs.bench import Bench
-from dengine_sm.etcd.messages import pb
+
+try:
+    from dengine_sm._rpc.etcd import pb
+except ImportError:  # `--old-python` may have release 0.14.0.
+    from dengine_sm.etcd import pb  # type: ignore[no-redef, import-not-found]
 
 Pair: TypeAlias = tuple[bytes, bytes]
 

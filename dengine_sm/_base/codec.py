@@ -22,7 +22,7 @@ from typing import IO, Any, NoReturn
 
 import cbor2
 
-from dengine_sm._base.shortage import require_memory
+from dengine_sm._base.system.shortage import require_memory
 
 _LARGE_BYTES = 32 << 10
 _SPARE_BYTES = 2 << 20

@@ -21,8 +21,12 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 _CORE = "dengine-sm"
-BUILT_IN_MODULE = "dengine_sm.builtin"
-_BUILT_IN = ("file", "memory", "embedded")
+_BUILT_IN = {
+    "file": "dengine_sm.kv._builtin",
+    "memory": "dengine_sm.kv._builtin",
+    "embedded": "dengine_sm.plugins._builtin",
+}
+BUILT_IN_MODULES = frozenset(_BUILT_IN.values())
 _UNREADABLE = OSError, TypeError, ValueError
 """What `importlib.metadata` raises for a file that is missing, is truncated or is not text."""
 
@@ -58,7 +62,7 @@ def installed_entry_points(group: str) -> EntryPoints:
 
 @lru_cache(maxsize=1)
 def _entry_points(group: str, _cache_key: object) -> EntryPoints:
-    points = [EntryPoint(name, BUILT_IN_MODULE, group) for name in _BUILT_IN]
+    points = [EntryPoint(name, module, group) for name, module in _BUILT_IN.items()]
     seen = {"dengine_sm"}  # the core's own entry points are the built-in ones above
     for distribution, its_points in _by_precedence(group):
         if (name := _name_and_version(distribution)[0]) in seen:

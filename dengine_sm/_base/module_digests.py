@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zipimport import zipimporter
 
-from dengine_sm._base.boot_time import BOOT_CLOCK, boot_time_ns
+from dengine_sm._base.system.boot_time import BOOT_CLOCK, boot_time_ns
 
 MAIN = ("__main__", "__mp_main__")
 

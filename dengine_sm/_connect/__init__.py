@@ -11,12 +11,13 @@ One process, the primary worker, runs the node of a directory, and the other pro
     election/                  decides which process is the primary worker, and whose code deploys
     primary/                   how the primary worker starts, serves and stops the node
     custom/                    what only a custom state machine needs
+    application/               what only a `Machine` needs
 
 Each open connection has one background thread, which runs its router, its queue of commands and
 its election, and also the node while this process is the primary worker.
 
 This package works for any kind of machine, through the protocols `Connectable` and `PrimaryPart`.
-`application/_hosted/connect/` implements them for a `Machine`, and runs its local queries.
+`_connect/application/` implements them for a `Machine`, and runs its local queries.
 
 If the directory, its log or its sockets are replaced or deleted, no write into the old files is
 acknowledged. The node restarts on the new files; while there are none, calls raise `DataLossError`.

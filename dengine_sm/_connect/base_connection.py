@@ -6,10 +6,10 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Any, Self, cast
 
+from dengine_sm._base.concurrency.loop_thread import is_own_thread
+from dengine_sm._base.concurrency.threads import in_daemon
+from dengine_sm._base.concurrency.unawaited import watched_call
 from dengine_sm._base.lazy import LazyModule
-from dengine_sm._base.loop_thread import is_own_thread
-from dengine_sm._base.threads import in_daemon
-from dengine_sm._base.unawaited import watched_call
 from dengine_sm._connect import late_imports
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.metrics import Collector

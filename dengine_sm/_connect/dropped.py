@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._connect.opener import Opener
 
 _GRACE_S = 0.5

@@ -16,7 +16,7 @@ import time
 from functools import cache
 
 from dengine_sm._base import module_digests, version
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.errors import ClientError
 
 _MODULES = ("dengine_sm._connect.calls.grpc_calls", "dengine_sm.server._private")

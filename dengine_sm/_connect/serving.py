@@ -8,8 +8,8 @@ from collections.abc import Coroutine, Generator
 from functools import cached_property, partial
 from typing import Any, Generic, TypeVar
 
-from dengine_sm._base.loop_guard import running_loop
-from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.concurrency.loop_guard import running_loop
+from dengine_sm._base.concurrency.threads import in_daemon
 from dengine_sm._connect.opener import Opener
 from dengine_sm.errors import ConfigError
 

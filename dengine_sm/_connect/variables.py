@@ -14,10 +14,9 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.location_text import expanded
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._base.text.location_text import expanded
 from dengine_sm._connect.target import Directory, Place, Where
-from dengine_sm._locations.parsing import Kind, parse
 from dengine_sm.config import (
     ENV_PREFIX,
     NodeConfig,
@@ -30,6 +29,7 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import ConfigError, PluginError
 from dengine_sm.log._retention import history_in
+from dengine_sm.plugins._locations.parsing import Kind, parse
 
 OF_THE_BACKEND = "state_machine.backend", "state_machine.storage"
 _OF_THE_PLACE = "node.data_dir", "log.url", "log.engine", "backup.auto_restore"

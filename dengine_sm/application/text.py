@@ -11,8 +11,8 @@ from enum import Enum
 from inspect import Parameter
 from typing import Any
 
-from dengine_sm._base.json_text import HTTP, dumps, loads
-from dengine_sm._rejected import fields_of
+from dengine_sm._adapters.rejected import fields_of
+from dengine_sm._base.text.json_text import HTTP, dumps, loads
 from dengine_sm.application._json.exclusions import without_excluded
 from dengine_sm.application._json.reading import from_json, from_sent_json, from_text, is_word
 from dengine_sm.application._json.schema import json_schema

@@ -81,7 +81,7 @@ async def _is_custom(client: Client) -> bool:
     `call` checks this before it sends its argument as raw bytes, because a key-value store would
     take those bytes for one of its own commands. If the request fails, the result is False.
     """
-    from dengine_sm.api import node_pb2 as pb
+    from dengine_sm._rpc.api import node_pb2 as pb
 
     path = "/dengine_sm.v1.NodeService/ApplyInSession"
     question = pb.ApplyInSessionRequest(sequence=1)  # without a session, it commits nothing

@@ -10,9 +10,9 @@ from typing import Any
 import attrs
 import click
 
-from dengine_sm._base import location_text
-from dengine_sm._base.inputs import printable, scheme, unquote
-from dengine_sm._base.password_masking import HIDDEN, masked, shown_location
+from dengine_sm._base.text import location_text
+from dengine_sm._base.text.inputs import printable, scheme, unquote
+from dengine_sm._base.text.password_masking import HIDDEN, masked, shown_location
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._output import print_json
 from dengine_sm.cli._target import json_option
@@ -153,8 +153,8 @@ def _engine_of(log: dict[str, Any]) -> str:
 
 def _shown_options(options: dict[str, Any], kind: Any, name: str) -> dict[str, Any]:
     """Hide a plugin's secret options, and undeclared options, which may be misspelt secrets."""
-    from dengine_sm._base.option_types import has_fields
-    from dengine_sm._base.structuring import field_names
+    from dengine_sm.config._option_types import has_fields
+    from dengine_sm.config._structuring import field_names
     from dengine_sm.plugins import NoOptions, find, installed_spelling
 
     if not options:

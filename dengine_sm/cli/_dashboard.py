@@ -18,19 +18,19 @@ from typing import Any
 
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.password_masking import masked_urls
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.password_masking import masked_urls
 from dengine_sm._connect.target import socket_of
-from dengine_sm._locations.parsing import Kind
+from dengine_sm._rpc import Server, _unix
+from dengine_sm._rpc._web import Answer, url_query
 from dengine_sm.cli._app import command, run_async
 from dengine_sm.cli._node_or_offline import node_for, running_node, without_temporary_node
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Target, Use, json_option, plugin_options, target_option
 from dengine_sm.config import is_loopback
 from dengine_sm.errors import ConfigError, DEngineError, ServerError
-from dengine_sm.rpc import Server, _unix
-from dengine_sm.rpc._web import Answer, url_query
+from dengine_sm.plugins._locations.parsing import Kind
 
 _VIEWS = re.compile(r"status|machine/(calls|tasks|fields(/[^/]*)?)")
 """The paths that the status page reads, and the only ones that the dashboard forwards.

@@ -10,10 +10,10 @@ from contextlib import closing
 from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from dengine_sm._history.source import LogRange
+from dengine_sm._rpc import _unix
+from dengine_sm._tools.history.source import LogRange
 from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import ClientError, UnsupportedError
-from dengine_sm.rpc import _unix
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client

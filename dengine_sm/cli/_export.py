@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.points_in_time import Moment
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.points_in_time import Moment
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._node_client import Ask

@@ -12,13 +12,13 @@ from importlib import import_module
 
 import click
 
-from dengine_sm._base.json_text import dumps
-from dengine_sm._base.probes import answering_probes
-from dengine_sm._locations.parsing import Kind
+from dengine_sm._base.system.probes import answering_probes
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.cli._exit_codes import OK
 from dengine_sm.cli._node_client import DEFAULT_TARGET, Ask, node_options
 from dengine_sm.cli._target import Use
 from dengine_sm.config import ServerSection
+from dengine_sm.plugins._locations.parsing import Kind
 
 
 def answering_health_checks(server: ServerSection) -> AbstractContextManager[None]:

@@ -13,11 +13,11 @@ from typing import Any, Protocol, TypeAlias
 import attrs
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.json_text import dumps
-from dengine_sm._base.password_masking import masked_command, masked_urls
-from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._history.source import OLDEST, LogRange
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.json_text import dumps
+from dengine_sm._base.text.password_masking import masked_command, masked_urls
+from dengine_sm._base.text.points_in_time import Moment, shown
+from dengine_sm._tools.history.source import OLDEST, LogRange
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import moment_option, past_options, position_in, read_range
 from dengine_sm.cli._history_steps import read_backwards
@@ -231,7 +231,7 @@ def _newest(
 def _commits(newest: LogRange, filters: _Filters) -> _Commits:
     """Return the reader for a history's kind of machine, or refuse filters that do not apply."""
     if newest.data_name is not None:
-        from dengine_sm.application._hosted.admin.past_commits import PastCommits
+        from dengine_sm._tools.application.past_commits import PastCommits
 
         if filters.key is not None and filters.field is None:
             raise click.UsageError("--key: expected --field as well")

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import ExitStack
 
-from dengine_sm._base.points_in_time import Moment
-from dengine_sm._history.source import LogRange
+from dengine_sm._base.text.points_in_time import Moment
+from dengine_sm._tools.history.source import LogRange
 from dengine_sm.backup import TargetUnavailableError
 from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._node_client import Ask

@@ -7,18 +7,18 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm._base import inputs
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, as_declared, kind_of
 from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._loader.load import DEFAULT_STORAGE, ON
-from dengine_sm._loader.named_class import names_a_class
-from dengine_sm._locations.parsing import Kind, Location
+from dengine_sm._base.text import inputs
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP, Backend, find, installed_spelling
+from dengine_sm.plugins._loader.load import DEFAULT_STORAGE, ON
+from dengine_sm.plugins._loader.named_class import names_a_class
+from dengine_sm.plugins._locations.parsing import Kind, Location
 
 if TYPE_CHECKING:
     from dengine_sm.cli._target import PluginFlags
@@ -141,7 +141,7 @@ def machine_of_copy(config: NodeConfig, machine: str | None) -> tuple[NodeConfig
 
     An application can be backed up without its class, so it needs no `--machine`.
     """
-    from dengine_sm._admin.temporary_node import machine_for
+    from dengine_sm._tools.temporary_node import machine_for
 
     config, chosen = machine_of_stopped(config, machine)
     format = next(iter(stored_formats(config.node.data_dir).values()), "")

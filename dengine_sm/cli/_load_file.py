@@ -15,7 +15,7 @@ from typing import Any, BinaryIO, cast
 import attrs
 import click
 
-from dengine_sm._base import inputs
+from dengine_sm._base.text import inputs
 from dengine_sm.cli._load_line import command_of
 from dengine_sm.cli._output import open_with_progress, progress_bar
 from dengine_sm.errors import StorageError

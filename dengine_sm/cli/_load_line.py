@@ -7,7 +7,7 @@ from typing import Literal
 
 import attrs
 
-from dengine_sm._base.structuring import structure
+from dengine_sm.config._structuring import structure
 from dengine_sm.kv import Delete, Put, encode_command
 
 _MAX_COMMAND_BYTES = 18 << 20

@@ -10,20 +10,20 @@ from pathlib import Path
 
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.location_text import expanded, file_path
-from dengine_sm._base.password_masking import shown_location
-from dengine_sm._base.retries import doubled_s
-from dengine_sm._locations.parsing import Kind
-from dengine_sm.application._hosted.mirror import service
-from dengine_sm.application._hosted.mirror.database import Database, logger
-from dengine_sm.application._hosted.mirror.follower import Report
-from dengine_sm.application._hosted.mirror.sqlite import Sqlite
+from dengine_sm._base.concurrency.retries import doubled_s
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.location_text import expanded, file_path
+from dengine_sm._base.text.password_masking import shown_location
+from dengine_sm._mirror import service
+from dengine_sm._mirror.database import Database, logger
+from dengine_sm._mirror.follower import Report
+from dengine_sm._mirror.sqlite import Sqlite
 from dengine_sm.cli._app import command, needs_extra
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._systemd_and_logging import set_up_logging
 from dengine_sm.cli._target import Target, json_option, target_option
 from dengine_sm.errors import ClientError, ConfigError
+from dengine_sm.plugins._locations.parsing import Kind
 
 _PAUSE_S = 0.1
 """The pause before the mirror reads the log again. The commits that arrive meanwhile are then
@@ -88,7 +88,7 @@ def mirror(
 def _opener(destination: str, schema: str | None) -> Callable[[], Database]:
     if inputs.scheme(destination).partition("+")[0] in ("postgresql", "postgres"):
         with needs_extra("mirror"):
-            from dengine_sm.application._hosted.mirror.postgres import Postgres
+            from dengine_sm._mirror.postgres import Postgres
         return partial(Postgres, destination, schema)
     if inputs.scheme(destination) or destination in ("-", ":memory:") or Path(destination).is_dir():
         expected = "the path of an SQLite file or a URL such as postgresql://HOST/DATABASE"

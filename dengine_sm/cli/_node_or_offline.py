@@ -21,29 +21,27 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import click
 
-from dengine_sm._admin.missing_options import source_for_tool
-from dengine_sm._admin.restore import restore_range
-from dengine_sm._admin.temporary_node import (
+from dengine_sm._base.concurrency.retries import Backoff
+from dengine_sm._base.concurrency.threads import in_daemon, in_thread
+from dengine_sm._base.defaults import is_given
+from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of, rename_advice
+from dengine_sm._base.installation import installed_entry_points
+from dengine_sm._base.system.scratch import temporary_directory
+from dengine_sm._base.text.location_text import has_own_log
+from dengine_sm._base.text.points_in_time import Moment
+from dengine_sm._connect.calls.command_socket import MOST_BYTES
+from dengine_sm._connect.primary.node_runner import require_deployed
+from dengine_sm._tools.history.open import open_source
+from dengine_sm._tools.history.shared_log import OnServers, on_servers
+from dengine_sm._tools.history.source import LogRange, range_of
+from dengine_sm._tools.missing_options import source_for_tool
+from dengine_sm._tools.restore import restore_range
+from dengine_sm._tools.temporary_node import (
     TEMPORARY_NAME,
     machine_for,
     temporary_node,
     temporary_node_in_place,
 )
-from dengine_sm._base.defaults import is_given
-from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of, rename_advice
-from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._base.location_text import has_own_log
-from dengine_sm._base.points_in_time import Moment
-from dengine_sm._base.retries import Backoff
-from dengine_sm._base.scratch import temporary_directory
-from dengine_sm._base.threads import in_daemon, in_thread
-from dengine_sm._connect.calls.command_socket import MOST_BYTES
-from dengine_sm._connect.primary.node_runner import require_deployed
-from dengine_sm._history.open import open_source
-from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import LogRange, range_of
-from dengine_sm._loader.load import ON, options_set_by
-from dengine_sm._locations.parsing import Kind, Location
 from dengine_sm.cli._import_class import (
     MissingCodeError,
     import_machine,
@@ -70,10 +68,12 @@ from dengine_sm.node._start.downtime import count_downtime
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP
+from dengine_sm.plugins._loader.load import ON, options_set_by
+from dengine_sm.plugins._locations.parsing import Kind, Location
 from dengine_sm.server._private import PrivateServer
 
 if TYPE_CHECKING:
-    from dengine_sm.application._hosted.admin.inspection import Question
+    from dengine_sm._tools.application.inspection import Question
 
 
 @attrs.frozen
@@ -224,8 +224,8 @@ def _answer(
 
     Return None if a node is needed, as for any state machine that is not a `Machine`.
     """
+    from dengine_sm._tools.application import excerpts, inspection
     from dengine_sm.application import Machine
-    from dengine_sm.application._hosted.admin import excerpts, inspection
 
     if request.question is None or not (isinstance(chosen, type) and issubclass(chosen, Machine)):
         return None

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NoReturn
 
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._terminal import escaping, terminal_of
 

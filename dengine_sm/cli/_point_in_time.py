@@ -11,19 +11,19 @@ from typing import Any
 
 import click
 
-from dengine_sm._admin.move import replacing_log, require_idle
-from dengine_sm._admin.restore import Pending, restore_point
-from dengine_sm._base.inputs import printable
-from dengine_sm._base.points_in_time import Moment, shown
-from dengine_sm._base.scratch import temporary_directory
-from dengine_sm._history.shared_log import OnServers, on_servers
-from dengine_sm._history.source import LogRange, range_of
-from dengine_sm._locations.parsing import Kind
+from dengine_sm._base.system.scratch import temporary_directory
+from dengine_sm._base.text.inputs import printable
+from dengine_sm._base.text.points_in_time import Moment, shown
+from dengine_sm._tools.history.shared_log import OnServers, on_servers
+from dengine_sm._tools.history.source import LogRange, range_of
+from dengine_sm._tools.move import replacing_log, require_idle
+from dengine_sm._tools.restore import Pending, restore_point
 from dengine_sm.cli._history_options import read_range
 from dengine_sm.cli._output import MOVE_MIRRORS, progress_bar
 from dengine_sm.cli._target import Target
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
+from dengine_sm.plugins._locations.parsing import Kind
 
 
 def rewind(

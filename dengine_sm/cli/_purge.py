@@ -8,12 +8,12 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.errors import PluginError
+from dengine_sm.plugins._locations.parsing import Kind
 
 _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
@@ -61,9 +61,9 @@ def purge(ask: Ask, as_json: bool, yes: bool) -> None:
 
     On a server, it needs the role root.
     """
-    from dengine_sm._admin.purge import StillFullError
-    from dengine_sm._history.shared_log import delete_older_history
-    from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
+    from dengine_sm._rpc.api.node_pb2 import PurgeRequest, PurgeResponse
+    from dengine_sm._tools.history.shared_log import delete_older_history
+    from dengine_sm._tools.purge import StillFullError
     from dengine_sm.client._client import call_service
     from dengine_sm.log.store import StoreFullError
 

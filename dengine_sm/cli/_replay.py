@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import click
 
-from dengine_sm._admin.replay import Replayed, replay_answers
-from dengine_sm._base.inputs import printable
-from dengine_sm._base.points_in_time import Moment
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._locations.parsing import Kind
+from dengine_sm._base.text.inputs import printable
+from dengine_sm._base.text.points_in_time import Moment
+from dengine_sm._tools.replay import Replayed, replay_answers
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Target
 from dengine_sm.errors import ConfigError
 from dengine_sm.log._local_metadata import readable
+from dengine_sm.plugins._loader.source import MachineSource
+from dengine_sm.plugins._locations.parsing import Kind
 
 
 def verify_replay(

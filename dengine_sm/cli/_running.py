@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from dengine_sm._connect.target import socket_of
+from dengine_sm._rpc import _unix
 from dengine_sm.config import is_loopback
 from dengine_sm.errors import StorageError, StorageLockedError
 from dengine_sm.files import DirectoryLock
-from dengine_sm.rpc import _unix
 
 _ADDRESS = ".address"
 """The file in a data directory that holds the address of the server of `dengine-sm run`.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import attrs
 
-from dengine_sm._locations.parsing import Kind
 from dengine_sm.cli._app import command
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_flat
 from dengine_sm.cli._target import Use, json_option
+from dengine_sm.plugins._locations.parsing import Kind
 
 
 @command("dengine-sm snapshot --timeout 60")

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.points_in_time import shown
-from dengine_sm._base.sql_names import distinct, quoted
-from dengine_sm._history.source import LogRange
-from dengine_sm.application._hosted.admin.past_rows import rows_at
-from dengine_sm.application._hosted.mirror.column_types import EXACT_TEXT, SQLITE
+from dengine_sm._base.text.points_in_time import shown
+from dengine_sm._base.text.sql_names import distinct, quoted
+from dengine_sm._mirror.column_types import EXACT_TEXT, SQLITE
+from dengine_sm._tools.application.past_rows import rows_at
+from dengine_sm._tools.history.source import LogRange
 from dengine_sm.application._inspect import sqlite_values, tabular
 from dengine_sm.application._model import schema_reader
 from dengine_sm.cli._dump import is_key_value

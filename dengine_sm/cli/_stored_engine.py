@@ -13,11 +13,7 @@ import attrs
 
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
-from dengine_sm._base.library_errors import catchable
-from dengine_sm._identity import identity_of
-from dengine_sm._loader.load import DEFAULT_STORAGE, ON, options_set_by
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._loader.structure import storage_engine_of
+from dengine_sm._base.reporting.library_errors import catchable
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.contract import LogId, StateMachine
 from dengine_sm.errors import (
@@ -27,10 +23,14 @@ from dengine_sm.errors import (
     StorageError,
     StorageLockedError,
 )
+from dengine_sm.files import identity_of
 from dengine_sm.node import NodeBuilder
 from dengine_sm.node._state.data_directory import DataDirectory, stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.node._state.noted_options import missing_in, noted_in
+from dengine_sm.plugins._loader.load import DEFAULT_STORAGE, ON, options_set_by
+from dengine_sm.plugins._loader.source import MachineSource
+from dengine_sm.plugins._loader.structure import storage_engine_of
 from dengine_sm.storage.engine import Engine
 
 logger = logging.getLogger("dengine_sm.node")

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 
-from dengine_sm._base import inputs
 from dengine_sm._base.installation import installed_entry_points
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.json_text import dumps
 
 LEVELS = ("debug", "info", "warning", "error")
 

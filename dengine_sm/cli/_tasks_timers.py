@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dengine_sm._base import inputs
+from dengine_sm._base.text import inputs
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, example, main
 from dengine_sm.cli._node_client import Ask, node_options
@@ -62,7 +62,7 @@ def _add_list(group: click.Group, summary: str, *columns: str) -> None:
 
 
 async def _pages(client: Client, kind: str) -> AsyncIterator[list[dict[str, Any]]]:
-    from dengine_sm.api.node_pb2 import ListJobsRequest, ListJobsResponse
+    from dengine_sm._rpc.api.node_pb2 import ListJobsRequest, ListJobsResponse
     from dengine_sm.client._client import call_service
 
     request = ListJobsRequest(kind=kind)
@@ -164,7 +164,7 @@ def _add_change(group: click.Group, action: str, done: str, summary: str, *sampl
         names: dict[str, str] = {}
 
         async def change(client: Client, named: list[str]) -> None:
-            from dengine_sm.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
+            from dengine_sm._rpc.api.node_pb2 import ChangeJobsRequest, ChangeJobsResponse
             from dengine_sm.client._client import call_service
 
             request = ChangeJobsRequest(kind=kind, action=action, ids=named)

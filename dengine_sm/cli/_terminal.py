@@ -16,7 +16,7 @@ import sys
 import traceback
 from typing import Any, TextIO
 
-from dengine_sm._base import inputs
+from dengine_sm._base.text import inputs
 
 
 class _Escaping(io.BufferedIOBase):

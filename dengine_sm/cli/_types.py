@@ -14,11 +14,11 @@ from typing import Any
 
 import click
 
-from dengine_sm._base import inputs
-from dengine_sm._base.location_text import file_path
-from dengine_sm._base.os_errors import needing
-from dengine_sm._base.scratch import temporary_directory
-from dengine_sm._base.setting_names import reworded
+from dengine_sm._base.system.os_errors import needing
+from dengine_sm._base.system.scratch import temporary_directory
+from dengine_sm._base.text import inputs
+from dengine_sm._base.text.location_text import file_path
+from dengine_sm._base.text.setting_names import reworded
 from dengine_sm.files import storage_errors, sync_path
 
 _STDIN = ("-", "/dev/stdin", "/dev/fd/0")

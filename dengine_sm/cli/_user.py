@@ -9,14 +9,21 @@ from typing import TYPE_CHECKING
 import attrs
 import click
 
-from dengine_sm._base import inputs
+from dengine_sm._base.text import inputs
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import print_result
 from dengine_sm.cli._target import Use, json_option
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ConfigError
-from dengine_sm.users import WOULD_LOCK_OUT, User, Users, change_users, hash_password, hash_token
+from dengine_sm.kv._users import (
+    WOULD_LOCK_OUT,
+    User,
+    Users,
+    change_users,
+    hash_password,
+    hash_token,
+)
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dengine_sm._base.platform import adopt_orphans, signal_at_parent_death
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency.retries import Backoff
+from dengine_sm._base.system.platform import adopt_orphans, signal_at_parent_death
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._app import command, main
 from dengine_sm.cli._node_client import Ask, node_options
@@ -236,7 +236,7 @@ async def _end_children() -> None:
     It would be simpler to run the command in a process group of its own, and to signal that group.
     But the command would then lose the terminal.
     """
-    from dengine_sm._base.processes import Descendants
+    from dengine_sm._base.system.processes import Descendants
 
     children = Descendants()
     children.send_signal(signal.SIGTERM)

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
-from dengine_sm._base.library_errors import catchable
-from dengine_sm._base.loop_guard import settle
-from dengine_sm._base.overload.shed import is_spared, was_shed
+from dengine_sm._base.concurrency.loop_guard import settle
+from dengine_sm._base.concurrency.overload.shed import is_spared, was_shed
+from dengine_sm._base.reporting.library_errors import catchable
 from dengine_sm.errors import ClientError
 
 A = TypeVar("A")

@@ -13,15 +13,15 @@ from typing import TypeVar
 import attrs
 from google.protobuf.message import Message
 
-from dengine_sm._base import inputs
-from dengine_sm._base.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
-from dengine_sm._base.loop_guard import require_loop
-from dengine_sm._base.overload.shed import SPARED_HEADER, is_spared
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency.call_errors import REFUSED_BY_VALIDATORS, InvalidCallError
+from dengine_sm._base.concurrency.loop_guard import require_loop
+from dengine_sm._base.concurrency.overload.shed import SPARED_HEADER, is_spared
+from dengine_sm._base.concurrency.retries import Backoff
+from dengine_sm._base.text import inputs
+from dengine_sm._rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
+from dengine_sm._rpc._messages import NOTHING_DONE
+from dengine_sm._rpc._unix import path_in
 from dengine_sm.errors import ClientError, ConfigError
-from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
-from dengine_sm.rpc._messages import NOTHING_DONE
-from dengine_sm.rpc._unix import path_in
 
 Response = TypeVar("Response", bound=Message)
 T = TypeVar("T")

@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from dengine_sm._base import tracing
+from dengine_sm._base.concurrency.loop_thread import LoopThread
 from dengine_sm._base.lazy import LazyModule
-from dengine_sm._base.loop_thread import LoopThread
+from dengine_sm._base.reporting import tracing
 from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
 from dengine_sm.client.watch import Changes

@@ -14,11 +14,11 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Self
 
-from dengine_sm._base.clock import SystemClock
+from dengine_sm._base.system.clock import SystemClock
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.client._servers import Servers, until_answered
 from dengine_sm.client.watch import Changes, key_value, range_of, watch
 from dengine_sm.errors import ClientError, RevisionError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Compare, KeyValue
 
 _PAUSE_S = 0.1

@@ -7,14 +7,14 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Generic, Self, TypeVar
 
-from dengine_sm._base.call_errors import as_wrong_call
-from dengine_sm._base.retries import Backoff
-from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm._base.concurrency.call_errors import as_wrong_call
+from dengine_sm._base.concurrency.retries import Backoff
+from dengine_sm._rpc import ClientCall
+from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm.client._servers import NodeCutOffError, Servers, new_backoff, pause_after
 from dengine_sm.errors import ClientError, RevisionError
 from dengine_sm.kv import Event, KeyValue
 from dengine_sm.kv._state import end_of_prefix
-from dengine_sm.rpc import ClientCall
 
 T = TypeVar("T")
 
@@ -115,7 +115,7 @@ def watch(
     With `has_begun`, the watch waits for a server from the start, and does not fail if none
     answers.
     """
-    from dengine_sm.etcd.messages import pb  # watches of queries do without etcd's API
+    from dengine_sm._rpc.etcd import pb  # watches of queries do without etcd's API
 
     start, end = (key or b"", b"") if prefix is None else range_of(prefix)
     newest = 0  # the newest revision of the store that a server has reported

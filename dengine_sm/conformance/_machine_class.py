@@ -13,23 +13,10 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._adapters.simple.plain import is_plain
+from dengine_sm._adapters.traits import traits_of
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
-from dengine_sm._evaluation import SupportsOperations
-from dengine_sm._loader.load import (
-    UncheckedSource,
-    backend_of_class,
-    backend_source,
-    class_source,
-    declared_survives,
-)
-from dengine_sm._loader.named_class import import_class, names_a_class
-from dengine_sm._loader.options import refuse_options, structure_options
-from dengine_sm._loader.outage import mask_of
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._loader.trial_run import check_machine
-from dengine_sm._simple.plain import is_plain
-from dengine_sm._traits import traits_of
 from dengine_sm.config import StateMachineSection
 from dengine_sm.conformance._subject.subject import (
     HOW_TO_GIVE_EXAMPLES,
@@ -39,10 +26,22 @@ from dengine_sm.conformance._subject.subject import (
     key_reads,
     with_given_examples,
 )
-from dengine_sm.contract import Survives
+from dengine_sm.contract import SupportsOperations, Survives
 from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.kv import KeyValueOptions, KeyValueStateMachine
 from dengine_sm.plugins import GROUP, Backend, find
+from dengine_sm.plugins._loader.load import (
+    UncheckedSource,
+    backend_of_class,
+    backend_source,
+    class_source,
+    declared_survives,
+)
+from dengine_sm.plugins._loader.named_class import import_class, names_a_class
+from dengine_sm.plugins._loader.options import refuse_options, structure_options
+from dengine_sm.plugins._loader.outage import mask_of
+from dengine_sm.plugins._loader.source import MachineSource
+from dengine_sm.plugins._loader.trial_run import check_machine
 
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
 """The attributes by which the kit recognizes that a class is meant as a state machine. One of them
@@ -68,7 +67,7 @@ def machine_tests_of(name: str) -> type[Any] | None:
             return None
 
     from dengine_sm.application import Application
-    from dengine_sm.application._hosted.conformance.discovery import checked_class, tests_of
+    from dengine_sm.conformance._application.discovery import checked_class, tests_of
 
     if machine is None:
         return tests_of(checked_class(import_class(name), name))

@@ -294,7 +294,7 @@ class Configure:
 class SetUsers:
     """Replace all users and roles, unless they have changed since the client read them.
 
-    `dengine_sm.users` encodes them.
+    `dengine_sm.kv._users` encodes them.
     """
 
     revision: int = 0

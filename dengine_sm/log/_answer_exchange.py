@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 
-from dengine_sm._base.ticks import until_tick
+from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm.log._answer_comparison import AnswerComparison, Told
 from dengine_sm.log._answer_votes import Vote, Votes
 from dengine_sm.log._appender import Appender

@@ -22,7 +22,7 @@ from typing import NamedTuple
 import attrs
 
 from dengine_sm._base.format_names import is_built_in, is_older, newest_built_in, rename_advice
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CommitLogError, ConfigError
 from dengine_sm.log._records import Header, Origin, format_in, header_in

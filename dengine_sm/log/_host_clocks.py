@@ -20,10 +20,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
-from dengine_sm._base.clock import JUMP_MS, deviation
-from dengine_sm._base.retries import sleep
+from dengine_sm._base.concurrency.retries import sleep
+from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.ticks import until_tick
+from dengine_sm._base.system.clock import JUMP_MS, deviation
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import ClockReading, pack_clock, pack_roll_call

@@ -22,7 +22,7 @@ from pathlib import Path
 from struct import Struct
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.platform import sync_data
+from dengine_sm._base.system.platform import sync_data
 from dengine_sm.errors import CommitLogError
 from dengine_sm.files import make_directory, read_file, storage_errors, write_file
 from dengine_sm.log.store import Place

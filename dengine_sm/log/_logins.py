@@ -7,8 +7,8 @@ import ssl
 import time
 from pathlib import Path
 
-from dengine_sm._base.retries import doubled_s
-from dengine_sm._base.tls import context_trusting
+from dengine_sm._base.concurrency.retries import doubled_s
+from dengine_sm._base.system.tls import context_trusting
 
 FIRST_PAUSE_S = 0.1
 LONGEST_PAUSE_S = 5.0

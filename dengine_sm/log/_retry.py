@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from dengine_sm._base.call_errors import is_lasting
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency.call_errors import is_lasting
+from dengine_sm._base.concurrency.retries import Backoff
 from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, NotRunningError
 from dengine_sm.log.store import MissingLogError, StoreUnavailableError
 

@@ -28,8 +28,8 @@ from typing import IO, Any
 import attrs
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.progress import ProgressLog
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.reporting.progress import ProgressLog
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CommitLogError, SnapshotError
 from dengine_sm.files import storage_errors

@@ -20,8 +20,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.ticks import until_tick
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._follower import Follower

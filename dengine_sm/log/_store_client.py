@@ -6,8 +6,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from dengine_sm._base.clock import LogClock
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.system.clock import LogClock
 from dengine_sm.errors import DataLossError
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.log._outage import Outage

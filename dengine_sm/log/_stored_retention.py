@@ -12,7 +12,7 @@ import attrs
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.defaults import is_given
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.errors import StorageError
 from dengine_sm.files import read_file, storage_errors, write_file

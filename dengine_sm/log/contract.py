@@ -15,8 +15,8 @@ from typing import Any, Protocol
 
 import attrs
 
-from dengine_sm._base.clock import LogClock
-from dengine_sm._base.loop_guard import settle
+from dengine_sm._base.concurrency.loop_guard import settle
+from dengine_sm._base.system.clock import LogClock
 from dengine_sm.contract import ApplyResult, LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DEngineError

@@ -6,17 +6,17 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from dengine_sm._backup.shipper import checked_target
-from dengine_sm._base import inputs
 from dengine_sm._base.format_names import MachineKind
-from dengine_sm._locations.parsing import Kind, parse
+from dengine_sm._base.text import inputs
 from dengine_sm.errors import ConfigError, DEngineError
+from dengine_sm.node._backup.shipper import checked_target
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._node import Node
 from dengine_sm.node._start.log_identity import check_create
 from dengine_sm.node._start.option_steps import check_options
 from dengine_sm.node._state.checks import check_directory
+from dengine_sm.plugins._locations.parsing import Kind, parse
 
 
 def problems_of_start(node: Node) -> Iterator[str]:

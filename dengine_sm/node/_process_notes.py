@@ -14,8 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.forks import uninherited_file
-from dengine_sm._base.platform import lock
+from dengine_sm._base.system.forks import uninherited_file
+from dengine_sm._base.system.platform import lock
 
 _FOLDER = ".connect"
 _READ_CACHE = "replica-"

@@ -6,9 +6,9 @@ import ipaddress
 import re
 from collections.abc import Callable, Iterable, Mapping
 
+from dengine_sm._rpc import WebHandler
+from dengine_sm._rpc._web import Answer
 from dengine_sm.config import is_loopback
-from dengine_sm.rpc import WebHandler
-from dengine_sm.rpc._web import Answer
 from dengine_sm.server._monitoring import HEALTH_CHECKS
 
 

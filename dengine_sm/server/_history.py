@@ -10,26 +10,26 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.inputs import printable
-from dengine_sm._base.points_in_time import Moment
-from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._base.threads import Worker, in_thread
-from dengine_sm._history.open import open_source
-from dengine_sm._history.source import InDirectory, range_of
-from dengine_sm._history.wire import pieces_of
-from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm._base.concurrency.threads import Worker, in_thread
+from dengine_sm._base.system.scratch import scratch_directory
+from dengine_sm._base.text.inputs import printable
+from dengine_sm._base.text.points_in_time import Moment
+from dengine_sm._rpc import RpcError, Status
+from dengine_sm._rpc.api import node_pb2 as node_pb
+from dengine_sm._tools.history.open import open_source
+from dengine_sm._tools.history.source import InDirectory, range_of
+from dengine_sm._tools.history.wire import pieces_of
 from dengine_sm.errors import ConfigError, DEngineError, StorageError
 from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
-from dengine_sm.rpc import RpcError, Status
 from dengine_sm.server._part import part_of
 
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
     """Answer the call `Purge`: erase the history, and name the files that no purge deletes."""
     # This is imported late, because it loads the key-value machine.
-    from dengine_sm._admin import purge as erasing
+    from dengine_sm._tools import purge as erasing
 
     try:
         index = await erasing.purge(node)

@@ -8,9 +8,8 @@ from collections.abc import Callable, Mapping
 
 import attrs
 
-from dengine_sm._base.json_text import dumps
-from dengine_sm._server_parts.errors import brief_text
-from dengine_sm._server_parts.quota import Space, is_disk_full
+from dengine_sm._base.text.json_text import dumps
+from dengine_sm._rpc import RpcError, Status
 from dengine_sm.errors import (
     CommitLogError,
     DEngineError,
@@ -19,7 +18,8 @@ from dengine_sm.errors import (
     QueryError,
     UnsupportedError,
 )
-from dengine_sm.rpc import RpcError, Status
+from dengine_sm.server._key_value.errors import brief_text
+from dengine_sm.server._key_value.quota import Space, is_disk_full
 
 PREFIX = "/machine/"
 CALLS = ("commands", "queries")

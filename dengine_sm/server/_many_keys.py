@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import TypeAlias, cast
 
-from dengine_sm._capabilities import Capabilities
+from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of

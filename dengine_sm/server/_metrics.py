@@ -14,11 +14,11 @@ from prometheus_client.core import (
     Metric,
 )
 
-from dengine_sm._base.histogram import BOUNDS_S, Durations
+from dengine_sm._base.reporting.histogram import BOUNDS_S, Durations
 from dengine_sm._base.version import VERSION
+from dengine_sm._rpc import Status
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
-from dengine_sm.rpc import Status
 from dengine_sm.server._http import Traffic
 from dengine_sm.server._overload import shed_calls
 from dengine_sm.server._part import part_of

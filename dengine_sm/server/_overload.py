@@ -1,9 +1,9 @@
 """Holds back or sheds, during an overload, the commands and queries that come with a deadline.
 
 Such a request passes a `Gate`, which makes surplus requests wait in an overload; see
-`_base/overload/gate.py`. A request that is marked as spared skips the gate. A shed request has not
-reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all releases know that
-nothing was committed, and after which they try no other server.
+`_base/concurrency/overload/gate.py`. A request that is marked as spared skips the gate. A shed
+request has not reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all
+releases know that nothing was committed, and after which they try no other server.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from operator import countOf
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from dengine_sm._base.overload.gate import Gate, Ticket
-from dengine_sm._base.overload.shed import (
+from dengine_sm._base.concurrency.overload.gate import Gate, Ticket
+from dengine_sm._base.concurrency.overload.shed import (
     LIMIT,
     OVERLOADED,
     SPARED_HEADER,
     warn_of_shedding,
     was_shed,
 )
-from dengine_sm._base.threads import awaited
+from dengine_sm._base.concurrency.threads import awaited
+from dengine_sm._rpc import Call, Later, RpcError, Status
 from dengine_sm.errors import ClientError
 from dengine_sm.kv import OpenSession, encode_command
 from dengine_sm.node import Node
-from dengine_sm.rpc import Call, Later, RpcError, Status
 
 SHEDDABLE = {
     *("ApplyCommands", "ApplyInSession", "CallMachine", "Query", "Get", "Scan"),

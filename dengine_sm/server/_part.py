@@ -13,11 +13,11 @@ from dengine_sm.node._internal import core_of, machine_of
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-    from dengine_sm._history.source import LogRange
-    from dengine_sm._server_parts.quota import Space
-    from dengine_sm.api import node_pb2 as node_pb
-    from dengine_sm.rpc._web import Answer
+    from dengine_sm._rpc._web import Answer
+    from dengine_sm._rpc.api import node_pb2 as node_pb
+    from dengine_sm._tools.history.source import LogRange
     from dengine_sm.server._http import Limits, PageRequest
+    from dengine_sm.server._key_value.quota import Space
 
 
 class ServerPart(Protocol):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from dengine_sm._rpc._listener import Listener
+from dengine_sm._rpc._server import Server
 from dengine_sm.config import ServerSection
 from dengine_sm.node import Node
-from dengine_sm.rpc._listener import Listener
-from dengine_sm.rpc._server import Server
 from dengine_sm.server._access import Access
 from dengine_sm.server._server import NodeServer
 

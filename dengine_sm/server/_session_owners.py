@@ -20,15 +20,15 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from dengine_sm import kv
+from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._base.call_format import GUARDED_SESSION, names_machine
 from dengine_sm._base.codec import encode, split_foreign
+from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm._base.format_names import MachineKind
 from dengine_sm._base.signatures import offered
-from dengine_sm._base.threads import awaited
-from dengine_sm._capabilities import Capabilities
-from dengine_sm._evaluation import SupportsEvaluation
-from dengine_sm.api import node_pb2 as node_pb
-from dengine_sm.contract import ApplyResult, Outcome, ReadConsistency
+from dengine_sm._rpc import Call, RpcError, Status
+from dengine_sm._rpc.api import node_pb2 as node_pb
+from dengine_sm.contract import ApplyResult, Outcome, ReadConsistency, SupportsEvaluation
 from dengine_sm.errors import DEngineError, ProposalOutcomeUnknown
 from dengine_sm.kv import (
     InSession,
@@ -38,12 +38,11 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._sessions import last_sequences
+from dengine_sm.kv._users import ROOT
 from dengine_sm.log._envelopes import SESSION_UNKNOWN, Envelope
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
-from dengine_sm.rpc import Call, RpcError, Status
 from dengine_sm.server._calls import command_result, commands_of
-from dengine_sm.users import ROOT
 
 if TYPE_CHECKING:
     from dengine_sm.server._access import Access

@@ -140,7 +140,7 @@ def receive_files(stream: ByteStream, directory: Path, *, verifies: bool = True)
     """
     arrivals = _Arrivals()
     has_clutter = False
-    for name, content in _read_archive(stream):
+    for name, content in read_archive(stream):
         has_clutter |= is_clutter(name)
         chunks = arrivals.checked(name, content) if verifies else content
 
@@ -164,7 +164,7 @@ def verify_archive(stream: ByteStream) -> SnapshotMetadata:
         SnapshotError: the archive is damaged, or is not a snapshot.
     """
     arrivals = _Arrivals()
-    for name, content in _read_archive(stream):
+    for name, content in read_archive(stream):
         for _ in arrivals.checked(name, content):
             pass
     return arrivals.verified()
@@ -232,7 +232,7 @@ class _HeaderGuard:
         return data
 
 
-def _read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
+def read_archive(stream: ByteStream) -> Iterator[tuple[str, Iterator[bytes]]]:
     """Yield the name and the content of each file in a tar stream.
 
     The stream cannot seek, so the caller must read each content before it asks for the next file.

@@ -11,8 +11,8 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from dengine_sm._base.loop_guard import wait_quietly
-from dengine_sm._base.platform import sync_data
+from dengine_sm._base.concurrency.loop_guard import wait_quietly
+from dengine_sm._base.system.platform import sync_data
 from dengine_sm.errors import SnapshotError
 from dengine_sm.files import require_room, storage_errors
 from dengine_sm.snapshots._archive import verify_archive

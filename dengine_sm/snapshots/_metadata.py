@@ -12,7 +12,7 @@ from itertools import product
 from pathlib import Path
 
 from dengine_sm._base.codec import decode
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import CorruptionError, SnapshotError, SnapshotFormatError
 from dengine_sm.files import checked_content, storage_errors

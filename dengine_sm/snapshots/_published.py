@@ -7,7 +7,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.option_names import NotedOptions
-from dengine_sm._base.shortage import is_shortage, suppress_unless_shortage
+from dengine_sm._base.system.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import is_clutter, storage_errors

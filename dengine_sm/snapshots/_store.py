@@ -18,8 +18,7 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.codec import encode
-from dengine_sm._base.file_stamps import Stamp, new_stamp, stamp_of
-from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import (
@@ -33,6 +32,7 @@ from dengine_sm.files import (
 from dengine_sm.snapshots._archive import send_files, send_hashed
 from dengine_sm.snapshots._checksums import METADATA, checksum_of, mismatch, written_files
 from dengine_sm.snapshots._crc import Hashed, match_only_file
+from dengine_sm.snapshots._file_stamps import Stamp, new_stamp, stamp_of
 from dengine_sm.snapshots._metadata import refuse_reserved_names, sessions_in
 from dengine_sm.snapshots._published import PublishedSnapshot, describe, own_files
 

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.platform import sync
-from dengine_sm._base.shortage import matching
+from dengine_sm._base.system.platform import sync
+from dengine_sm._base.system.shortage import matching
 from dengine_sm.files import sync_path, sync_tree
 
 

@@ -8,13 +8,13 @@ from contextlib import closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
-from dengine_sm._identity import is_copy
 from dengine_sm.contract import BaseStateMachine, LogId, SnapshotMetadata, destroy_method
 from dengine_sm.errors import (
     CorruptionError,
     DEngineError,
     SnapshotError,
 )
+from dengine_sm.files import is_copy
 from dengine_sm.snapshots._crc import Hashed
 from dengine_sm.snapshots._room import NeededRoom
 from dengine_sm.storage._descriptors import StateFiles

@@ -12,11 +12,11 @@ from weakref import ref
 
 from sortedcontainers import SortedList
 
-from dengine_sm._base.gc_freeze import untracked
-from dengine_sm._base.nested_queries import holding
-from dengine_sm._base.platform import IS_FREE_THREADED
-from dengine_sm._base.sorting import RUN, sorted_parts
+from dengine_sm._base.concurrency.nested_queries import holding
+from dengine_sm._base.system.platform import IS_FREE_THREADED
+from dengine_sm.storage._gc_freeze import untracked
 from dengine_sm.storage._rows import DATA
+from dengine_sm.storage._sorting import RUN, sorted_parts
 from dengine_sm.storage.engine import Engine
 
 _PAGE = 1024

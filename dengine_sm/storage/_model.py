@@ -13,8 +13,8 @@ from contextlib import suppress
 from itertools import islice, zip_longest
 from typing import Any
 
-from dengine_sm._base.library_errors import catchable
-from dengine_sm._base.source_lines import defined_at
+from dengine_sm._base.reporting.library_errors import catchable
+from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.storage.engine import Engine, SharedReader, View
 
 Changes = Mapping[bytes, bytes | None]

@@ -12,8 +12,8 @@ from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Protocol
 
-from dengine_sm._base.loop_thread import run_in_new_loop
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotError, SnapshotFormatError
 from dengine_sm.snapshots import PublishedSnapshot

@@ -14,7 +14,7 @@ from operator import lt
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
-from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.reporting.progress import ProgressLog
 from dengine_sm._base.signatures import offered
 from dengine_sm.errors import CorruptionError
 

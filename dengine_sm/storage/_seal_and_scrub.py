@@ -31,9 +31,9 @@ from typing import TypeAlias
 from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.codec import encode
-from dengine_sm._base.forks import uninherited_file
-from dengine_sm._base.platform import lock
 from dengine_sm._base.signatures import offered
+from dengine_sm._base.system.forks import uninherited_file
+from dengine_sm._base.system.platform import lock
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError
 from dengine_sm.storage._catalog import build_catalog, has_catalog
 from dengine_sm.storage._descriptors import opened

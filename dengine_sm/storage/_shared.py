@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from dengine_sm._base.library_errors import catchable, raise_catchable
+from dengine_sm._base.reporting.library_errors import catchable, raise_catchable
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.storage._catalog import catalog_follower, has_catalog

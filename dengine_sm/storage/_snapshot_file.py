@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, NamedTuple, TypeAlias
 
 from dengine_sm._base.codec import decode, encode_large
-from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.reporting.progress import ProgressLog
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import SnapshotCorruptionError
 from dengine_sm.snapshots import read_archived_blocks, read_blocks, write_block_stream

@@ -11,8 +11,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple
 
-from dengine_sm._base.library_errors import is_error
-from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.reporting.library_errors import is_error
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import DEngineError, StorageError
 from dengine_sm.snapshots._crc import Hashed

@@ -18,9 +18,9 @@ from weakref import ref
 from zlib_ng.zlib_ng import crc32  # for short rows, several times as fast as `zlib.crc32`
 
 from dengine_sm._base.codec import encode_large
-from dengine_sm._base.library_errors import LibraryError, is_error, raise_catchable
-from dengine_sm._base.os_errors import missing_feature_in
-from dengine_sm._base.shortage import raise_if_shortage
+from dengine_sm._base.reporting.library_errors import LibraryError, is_error, raise_catchable
+from dengine_sm._base.system.os_errors import missing_feature_in
+from dengine_sm._base.system.shortage import raise_if_shortage
 from dengine_sm.errors import CorruptionError, DEngineError, NotRunningError, StorageError
 from dengine_sm.files import is_full_disk
 from dengine_sm.storage._catalog import (

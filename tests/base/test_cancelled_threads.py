@@ -7,7 +7,7 @@ from itertools import repeat
 
 import pytest
 
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.snapshots import write_blocks
 
 

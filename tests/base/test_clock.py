@@ -10,7 +10,7 @@ import pytest
 from support.nodes import node_on, source_of
 from support.polling import until_result
 
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.contract import Entry
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.kv._state import USER

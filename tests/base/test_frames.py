@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from dengine_sm._base.frames import current_frames
+from dengine_sm._base.concurrency.frames import current_frames
 
 SAMPLING = """
 import gc, sys, threading, time

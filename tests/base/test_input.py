@@ -16,12 +16,12 @@ from support.cli import cli
 from support.shell import Shell
 
 from dengine_sm import ConfigError, NodeBuilder, NodeConfig, load_config, plugins
-from dengine_sm._base.structuring import structure
 from dengine_sm.application._json.reading import duration as _duration
 from dengine_sm.cli import _systemd_and_logging
 from dengine_sm.cli._output import open_with_progress
 from dengine_sm.client import BlockingClient, Client
-from dengine_sm.users import check_password, hash_password
+from dengine_sm.config._structuring import structure
+from dengine_sm.kv._users import check_password, hash_password
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 PUT = '{"op": "put", "key": "k", "value": "Köln"}\r\n'
@@ -304,7 +304,7 @@ def test_letter_case_counts_between_two_similar_names(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     both = [plugins.Installed("file", "one 1.0"), plugins.Installed("File", "other 1.0")]
-    monkeypatch.setattr("dengine_sm._loader.discovery.installed", lambda _: both)
+    monkeypatch.setattr("dengine_sm.plugins._loader.discovery.installed", lambda _: both)
 
     assert plugins.installed_spelling(plugins.Backend, name) == name
 

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dengine_sm._base import loop_thread
-from dengine_sm._base.loop_thread import LoopThread
-from dengine_sm._base.threads import Worker
+from dengine_sm._base.concurrency import loop_thread
+from dengine_sm._base.concurrency.loop_thread import LoopThread
+from dengine_sm._base.concurrency.threads import Worker
 from dengine_sm.errors import ClientError
 
 

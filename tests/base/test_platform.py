@@ -39,8 +39,8 @@ def test_only_the_platform_modules_make_platform_calls():
 
     # Plugins cannot import those modules; each of these makes one call, which macOS has too.
     assert {f"{path.parent.name}/{path.name}" for path in found} == {
-        "_base/platform.py",
-        "_base/boot_time.py",  # the import hook needs it before `platform.py` refuses Windows
+        "system/platform.py",
+        "system/boot_time.py",  # the import hook needs it before `platform.py` refuses Windows
         "dengine_sm_nats/_local.py",
         "_peers/directory.py",
         "_peers/secret.py",  # these two are for the keeper, and work without /proc

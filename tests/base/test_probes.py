@@ -8,12 +8,12 @@ import threading
 
 import pytest
 
-from dengine_sm._base import probes
+from dengine_sm._base.system import probes
 from dengine_sm.plugin_support import answering_probes
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's abstract sockets")
 
-SCRIPT = [sys.executable, "-Pc", "from dengine_sm._script import main; main()"]
+SCRIPT = [sys.executable, "-Pc", "from dengine_sm.cli._script import main; main()"]
 
 
 @pytest.fixture

@@ -3,8 +3,8 @@ import random
 
 import pytest
 
-from dengine_sm._base import retries
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency import retries
+from dengine_sm._base.concurrency.retries import Backoff
 from dengine_sm.client._servers import NodeCutOffError, new_backoff, pause_after
 from dengine_sm.errors import ClientError
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from support.polling import skip_time
 
-from dengine_sm._base.start_signals import loop_ended_by_signals, wait_unless_signalled
+from dengine_sm._base.system.start_signals import loop_ended_by_signals, wait_unless_signalled
 
 
 @pytest.fixture

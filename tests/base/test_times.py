@@ -8,12 +8,12 @@ import click
 import pytest
 
 from dengine_sm import ConfigError, load_config
-from dengine_sm._base.points_in_time import moment
-from dengine_sm._base.structuring import number_of
+from dengine_sm._base.text.points_in_time import moment
 from dengine_sm.application._json.reading import from_text
 from dengine_sm.application._types.values import type_of
 from dengine_sm.cli._types import Seconds
 from dengine_sm.config import HistorySection
+from dengine_sm.config._structuring import number_of
 
 DAY_S = 86_400
 INSTANT = datetime(2030, 1, 31, 13, 5, tzinfo=UTC)
@@ -48,7 +48,7 @@ def ago(text, _):
     ids=["file", "variable", "ago", "python", "shell", "argument"],
 )
 def seconds(request, tmp_path, monkeypatch):
-    monkeypatch.setattr("dengine_sm._base.points_in_time.time_ns", lambda: 10**18)
+    monkeypatch.setattr("dengine_sm._base.text.points_in_time.time_ns", lambda: 10**18)
     monkeypatch.setattr(clock, "time", lambda: 10**9)
     return lambda text: request.param(text, tmp_path)
 

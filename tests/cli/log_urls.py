@@ -10,7 +10,7 @@ import pytest
 from support.etcd import run_etcd
 from support.variants import usually
 
-from dengine_sm._admin import move
+from dengine_sm._tools import move
 
 LOCAL_CLUSTER = Path(__file__).parents[2] / "examples/three_nodes/local_cluster.py"
 

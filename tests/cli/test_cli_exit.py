@@ -4,9 +4,9 @@ import subprocess
 import sys
 
 import pytest
-from loader.toy_plugins import install
+from support.toy_plugins import install
 
-SCRIPT = "from dengine_sm._script import main; main()"
+SCRIPT = "from dengine_sm.cli._script import main; main()"
 # Its class keeps this module's variables in a cycle, so only a collection finalizes the buffer.
 AUDIT = """
 import os

@@ -19,9 +19,9 @@ from support.site import run, site, version_2
 from dengine_sm import NodeBuilder, connect, kv
 from dengine_sm.application._runtime import executor
 from dengine_sm.config import ServerSection
+from dengine_sm.kv._users import User, change_users, hash_token
 from dengine_sm.server import NodeServer
 from dengine_sm.server._access import Access
-from dengine_sm.users import User, change_users, hash_token
 
 MASK = "*" * 10
 SHOP = """

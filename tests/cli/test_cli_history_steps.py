@@ -17,13 +17,13 @@ from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import NodeBuilder, Rejected, connect, kv
-from dengine_sm._backup.reader import InContinuousBackup
-from dengine_sm._history.shared_log import OnServers
-from dengine_sm._history.source import InDirectory
-from dengine_sm.application._hosted.admin import lazy_rows
+from dengine_sm._tools.application import lazy_rows
+from dengine_sm._tools.history.shared_log import OnServers
+from dengine_sm._tools.history.source import InDirectory
 from dengine_sm.application._inspect.history import History
 from dengine_sm.backup import ObjectMissingError
 from dengine_sm.config import BackupSection, HistorySection, NodeConfig, NodeSection
+from dengine_sm.node._backup.reader import InContinuousBackup
 from dengine_sm.server import NodeServer
 
 ALL = HistorySection(max_age_s=3600)

@@ -257,7 +257,7 @@ def test_a_command_for_an_application_works_or_is_refused_by_name(kind, request)
 @pytest.mark.slow
 @kinds("stopped", "connected", "archive", "log")
 def test_a_command_that_copies_works_or_is_refused_by_name(kind, new_log, monkeypatch):
-    monkeypatch.setattr("dengine_sm._admin.move.OnServers.nodes", lambda _: [])
+    monkeypatch.setattr("dengine_sm._tools.move.OnServers.nodes", lambda _: [])
     fill_shop()
     with ExitStack() as stack:
         source = place_of(kind, stack, new_log, *SHOP.split())

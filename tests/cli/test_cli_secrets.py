@@ -18,7 +18,7 @@ from support.cli import cli, cli_async
 from support.migrations import served, shop
 
 from dengine_sm import ManualClock, connect
-from dengine_sm._base.password_masking import masked_command
+from dengine_sm._base.text.password_masking import masked_command
 from dengine_sm.application._inspect import browse, dump, masking
 from dengine_sm.application._tasks import admin
 from dengine_sm.server import NodeServer

@@ -36,9 +36,9 @@ from dengine_sm import (
     query,
     task,
 )
-from dengine_sm._admin import move
-from dengine_sm._admin.purge import purge
-from dengine_sm._history.shared_log import OnServers
+from dengine_sm._tools import move
+from dengine_sm._tools.history.shared_log import OnServers
+from dengine_sm._tools.purge import purge
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.config import LogSection, NodeSection

@@ -34,10 +34,10 @@ from dengine_sm import (
     table,
     task,
 )
-from dengine_sm._history.shared_log import OnServers
-from dengine_sm._history.source import InDirectory, range_of
+from dengine_sm._tools.application import excerpts, inspection, past_rows
+from dengine_sm._tools.history.shared_log import OnServers
+from dengine_sm._tools.history.source import InDirectory, range_of
 from dengine_sm.application import pending_tasks
-from dengine_sm.application._hosted.admin import excerpts, inspection, past_rows
 from dengine_sm.cli import _node_or_offline
 from dengine_sm.contract import LogId
 from dengine_sm.log._embedded import reader

@@ -16,7 +16,7 @@ from conformance.stores import PLUGIN
 from support.cli import cli
 from support.variants import with_repeats
 
-from dengine_sm._loader.trial_run import check_machine
+from dengine_sm.plugins._loader.trial_run import check_machine
 
 
 def test_a_new_engine_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

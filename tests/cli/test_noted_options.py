@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from loader.toy_plugins import install
 from support.cli import cli, cli_json
 from support.directory_contents import files_in
+from support.toy_plugins import install
 
 from dengine_sm import (
     ConfigError,

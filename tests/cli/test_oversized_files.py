@@ -7,7 +7,7 @@ import pytest
 from support.cli import cli, cli_async
 
 from dengine_sm import LogId, NodeBuilder, NodeConfig, SnapshotError, SnapshotMetadata
-from dengine_sm._base import inputs
+from dengine_sm._base.text import inputs
 from dengine_sm.config import NodeSection
 from dengine_sm.server import NodeServer
 from dengine_sm.snapshots import (

@@ -4,8 +4,8 @@ from collections import Counter
 
 from support.migrations import plan, served, shop
 
-from dengine_sm.application._hosted.admin import past_rows
-from dengine_sm.application._hosted.admin.past_rows import CachedRows, PastRows
+from dengine_sm._tools.application import past_rows
+from dengine_sm._tools.application.past_rows import CachedRows, PastRows
 from dengine_sm.application._model.scope import OwnRows
 
 TABLE = "orders: Table[int, Order]"

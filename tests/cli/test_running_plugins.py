@@ -10,8 +10,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from loader.toy_plugins import install
 from support.cli import cli, cli_async
+from support.toy_plugins import install
 
 from dengine_sm import Machine, NodeBuilder, load_config
 from dengine_sm.cli._systemd_and_logging import set_up_logging
@@ -27,7 +27,7 @@ ctypes.CDLL(None).puts(b"banner of C")
 LOG = "from dengine_sm import LogBackend\nfrom dengine_sm.plugins import find\nimport attrs"
 BACKUP = """
 from dengine_sm import BackupBackend
-from dengine_sm._backup.directory import DirectoryTarget
+from dengine_sm.node._backup.directory import DirectoryTarget
 from pathlib import Path
 """
 

@@ -6,7 +6,7 @@ import pytest
 from support.cli import cli, cli_json
 
 from dengine_sm import ConfigError, DataLossError, Machine, NodeConfig, connect
-from dengine_sm._base.setting_names import reworded
+from dengine_sm._base.text.setting_names import reworded
 from dengine_sm.config import NodeSection
 
 

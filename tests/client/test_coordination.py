@@ -23,13 +23,13 @@ from support.effort import EFFORT
 from support.polling import until_async
 
 from dengine_sm import ClientError, Node, NodeBuilder, NodeConfig, RevisionError
-from dengine_sm._base.clock import SystemClock
+from dengine_sm._base.system.clock import SystemClock
 from dengine_sm.cli import _exit_codes
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, StateMachineSection
-from dengine_sm.etcd import _watch as etcd_watch
 from dengine_sm.kv import Compact, GrantLease, Put, encode_command
 from dengine_sm.server import NodeServer
+from dengine_sm.server._etcd import _watch as etcd_watch
 
 WATCHERS = 1000
 HOLDERS = 3 * EFFORT

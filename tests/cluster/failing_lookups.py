@@ -19,7 +19,7 @@ from namespaces import Network
 from resolver import Resolver
 
 from dengine_sm import ClientError
-from dengine_sm._base import lookups
+from dengine_sm._base.system import lookups
 from dengine_sm.client import Client
 from dengine_sm.plugin_support import log_options
 from dengine_sm.plugins import LogBackend, find

@@ -23,7 +23,7 @@ import attrs
 from linearizability import first_contradiction
 from network import HOST, Network
 
-from dengine_sm._base.platform import signal_at_parent_death
+from dengine_sm._base.system.platform import signal_at_parent_death
 from dengine_sm.client import Client
 from dengine_sm.config import (
     LogSection,

@@ -30,9 +30,9 @@ from network import has_socket
 from support.peers import CLI, Peers, end_processes_in, processes_with
 from support.polling import until_async
 
-from dengine_sm._base.platform import signal_at_parent_death
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import RpcError
+from dengine_sm._base.system.platform import signal_at_parent_death
+from dengine_sm._rpc import RpcError
+from dengine_sm._rpc.etcd import pb
 
 _THREE = [0, 1, 2]
 _ADDED = [3, 4]

@@ -16,11 +16,11 @@ from itertools import count, groupby, zip_longest
 import attrs
 from faults import Seen, until_answered
 
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.client import Client
 from dengine_sm.client.coordination import Lease
 from dengine_sm.client.watch import key_value, range_of
 from dengine_sm.errors import ClientError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Compare, Event, KeyValue, Put, Range, RangeAnswer
 
 PREFIX = b"t/"

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from dengine_sm import Machine, Rejected, SimpleStateMachine, Survives, Table, command
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import Workload
+from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._checks import beyond_limits, size_checks
 from dengine_sm.conformance._harness import budgets
 from dengine_sm.conformance._life.steps import Script

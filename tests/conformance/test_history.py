@@ -22,8 +22,8 @@ from dengine_sm import Machine, NodeBuilder, NodeConfig, Table, command
 from dengine_sm._base.codec import decode_any
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers.btree import GROWS_AS_RELEASED
-from dengine_sm.application._hosted.conformance.history import changes, record
 from dengine_sm.config import LogSection, NodeSection, StateMachineSection
+from dengine_sm.conformance._application.history import changes, record
 from dengine_sm.errors import ConfigError, DEngineError
 
 DATA = Path(__file__).parent / "data"
@@ -272,7 +272,7 @@ def test_another_class_is_refused(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_recording_needs_no_package_of_the_kit() -> None:
-    code = "import sys, dengine_sm.application._hosted.conformance.history\n"
+    code = "import sys, dengine_sm.conformance._application.history\n"
     code += "print({'hypothesis', 'pytest'} & {*sys.modules})"
 
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"

@@ -8,8 +8,8 @@ import pytest
 
 from dengine_sm import Machine, Rejected, Survives, Table, command, query, table
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.sequences import Search, Step
-from dengine_sm.application._hosted.conformance.suite import machine_workload
+from dengine_sm.conformance._application.sequences import Search, Step
+from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 

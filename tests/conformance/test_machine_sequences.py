@@ -18,8 +18,8 @@ from support.effort import EFFORT
 
 from dengine_sm import Machine, Rejected, Survives, Table, command, query
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.arguments import Replacer
 from dengine_sm.conformance import MachineTests
+from dengine_sm.conformance._application.arguments import Replacer
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 

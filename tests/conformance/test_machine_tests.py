@@ -22,8 +22,8 @@ from conformance.shop import NewShop, Shop
 
 from dengine_sm import Machine, Rejected, Secret, Survives, Timer, command, cron
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.suite import machine_workload
 from dengine_sm.conformance import MachineTests, StateMachineTests
+from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS

@@ -28,7 +28,7 @@ def test_own(request, record_property):
     assert option("--backup-target") == option("conformance_profile") == "own"
     assert option("--dengine-sm-state-machine") is None
     assert request.config.option.commit_log == "own"
-    assert "dengine_sm._base.platform" not in sys.modules  # it refuses Windows
+    assert "dengine_sm._base.system.platform" not in sys.modules  # it refuses Windows
     with pytest.raises(pytest.FixtureLookupError):
         request.getfixturevalue("conformance_server")
     record_property("not_tested", "a name that the kit uses too")

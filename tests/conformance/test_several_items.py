@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from dengine_sm import Machine, Rejected, Survives, command
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.arguments import Replacer, unchanged
-from dengine_sm.application._hosted.conformance.sequences import Search
-from dengine_sm.application._hosted.conformance.suite import machine_workload
+from dengine_sm.conformance._application.arguments import Replacer, unchanged
+from dengine_sm.conformance._application.sequences import Search
+from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 

@@ -15,8 +15,8 @@ from support.effort import EFFORT
 
 from dengine_sm import Machine, Survives, command
 from dengine_sm.application import Application
-from dengine_sm.application._hosted.conformance.sequences import CallSequence, Search
-from dengine_sm.application._hosted.conformance.suite import machine_workload
+from dengine_sm.conformance._application.sequences import CallSequence, Search
+from dengine_sm.conformance._application.suite import machine_workload
 from dengine_sm.conformance._search import reach
 from dengine_sm.conformance._subject.probes import Probes
 from dengine_sm.conformance._subject.subject import Subject

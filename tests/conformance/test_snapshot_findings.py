@@ -8,12 +8,12 @@ import pytest
 from conformance.lives import Notes
 
 from dengine_sm import PluginError, Survives
-from dengine_sm._loader.trial_run import check_machine
-from dengine_sm._simple.boundary import adapted
+from dengine_sm._adapters.simple.boundary import adapted
 from dengine_sm.conformance._checks.snapshot import _install_and_go_on
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
+from dengine_sm.plugins._loader.trial_run import check_machine
 
 
 class OwnChecksum(Notes):

@@ -12,8 +12,8 @@ from contextlib import suppress
 import pytest
 import trustme
 
+from dengine_sm._rpc import Channel, RpcError, Server
 from dengine_sm.conformance._hosts.tripwire import Tripwire, fail, points_for
-from dengine_sm.rpc import Channel, RpcError, Server
 
 HOST = "127.0.0.1"
 

@@ -8,7 +8,7 @@ import pytest
 from support.sums import Hundreds, Sum
 
 from dengine_sm import Machine, Table, after_commit, command, connect, query, task
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 
 STEPS = {}
 """What the task does, by its argument."""

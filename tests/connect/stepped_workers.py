@@ -20,7 +20,7 @@ from dengine_sm._connect.election.peers import send
 from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.target import resolve
-from dengine_sm.rpc import _unix
+from dengine_sm._rpc import _unix
 
 
 def code(text="a", *, version=1, loaded_ns=100, schema="schema", **fields):

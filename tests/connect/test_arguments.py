@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 
 import attrs
 import pytest
-from loader.toy_plugins import install
 from support.sums import Sum
+from support.toy_plugins import install
 from support.urls import Counter
 from support.urls import url as url
 
@@ -22,7 +22,7 @@ from dengine_sm import (
     connect,
     connect_async,
 )
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.config import (
     BackupSection,
     HistorySection,

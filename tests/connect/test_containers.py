@@ -14,7 +14,7 @@ from support.cli import cli
 from support.journal import Journal
 
 from dengine_sm import DEngineError, StorageError, connect
-from dengine_sm._base.scratch import scratch_directory
+from dengine_sm._base.system.scratch import scratch_directory
 from dengine_sm.cli import main
 from dengine_sm.snapshots import SnapshotStore
 from dengine_sm.storage._store import engine_errors

@@ -7,9 +7,9 @@ import pytest
 from support.polling import until
 
 from dengine_sm import Machine, command, connect, query
-from dengine_sm._base.ticks import until_tick
+from dengine_sm._base.concurrency.ticks import until_tick
+from dengine_sm._connect.application import query_metrics
 from dengine_sm._connect.calls import grpc_calls
-from dengine_sm.application._hosted.connect import query_metrics
 from dengine_sm.application._runtime import watchdog
 
 RELEASED = threading.Event()

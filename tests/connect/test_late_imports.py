@@ -64,12 +64,12 @@ def is_ready(counter):
                 raise
 
 def loaded():
-    packages = "google h11 hpack dengine_sm.api dengine_sm.client dengine_sm.server".split()
+    packages = "google h11 hpack dengine_sm._rpc.api dengine_sm.client dengine_sm.server".split()
     return [package for package in packages if package in sys.modules]
 """
 # Local queries report their metrics to the node after a second, which a slow host may reach.
 WITHOUT_REPORTS = """
-from dengine_sm.application._hosted.connect import query_metrics
+from dengine_sm._connect.application import query_metrics
 query_metrics._REPORT_S = 3600
 """
 SERVICE = """

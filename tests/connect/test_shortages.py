@@ -20,7 +20,7 @@ from dengine_sm import (
     StorageError,
     connect,
 )
-from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm.storage._store import engine_errors
 
 NO_FILES = os.strerror(errno.EMFILE)

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._connect.target import resolve
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import StorageError

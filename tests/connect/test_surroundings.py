@@ -81,7 +81,7 @@ print(counter.query(Counter.total))
 GEVENT_FORK_IN_A_COMMAND = """
 import os, threading, time, gevent
 from dengine_sm import connect
-from dengine_sm._simple import thread
+from dengine_sm._adapters.simple import thread
 thread._BRIEF_S, parent, pwrite = 5, os.getpid(), os.pwrite
 os.pwrite = lambda *args: pwrite(*args) if os.getpid() == parent else os.write(1, b"the child ")
 has_begun = threading.Event()

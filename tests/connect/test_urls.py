@@ -32,11 +32,11 @@ from dengine_sm import (
     connect,
 )
 from dengine_sm._connect.target import resolve
-from dengine_sm._loader import discovery, entry_points
-from dengine_sm._locations.log_urls import with_url
 from dengine_sm.config import HistorySection, LogSection, load_config
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
+from dengine_sm.plugins._loader import discovery, entry_points
+from dengine_sm.plugins._locations.log_urls import with_url
 
 
 def delete_log(tmp_path):

@@ -16,7 +16,7 @@ from dengine_sm import (
     query,
     sandbox,
 )
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.config import (
     BackupSection,
     HistorySection,

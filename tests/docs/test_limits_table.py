@@ -6,21 +6,22 @@ from pathlib import Path
 
 from recipes import import_csv
 
-from dengine_sm._base import call_format, inputs, json_text, limits
+from dengine_sm._base import call_format, limits
+from dengine_sm._base.text import inputs, json_text
 from dengine_sm._connect import custom_connection
 from dengine_sm._connect.calls import command_socket
+from dengine_sm._rpc import Limits
 from dengine_sm.application._containers import table
-from dengine_sm.application._hosted.server import arguments
 from dengine_sm.application._types.base import MAX_NESTING
 from dengine_sm.cli import _load, _load_file, _load_line
 from dengine_sm.client import _servers
 from dengine_sm.config import ServerSection
-from dengine_sm.etcd import _gateway, _kv, _watch
 from dengine_sm.kv import Limits as StoreLimits
 from dengine_sm.kv import _commands, _reads
 from dengine_sm.node._state import session_table
-from dengine_sm.rpc import Limits
 from dengine_sm.server import _calls
+from dengine_sm.server._application import arguments
+from dengine_sm.server._etcd import _gateway, _kv, _watch
 from dengine_sm.snapshots import _archive
 
 PAGE = Path(__file__).parents[2] / "docs/reference/limits.md"

@@ -16,8 +16,8 @@ from support.polling import until
 from support.shell import Shell
 
 from dengine_sm import Entry, QueryError
-from dengine_sm._loader.source import snapshot_into
 from dengine_sm.client import BlockingClient
+from dengine_sm.plugins._loader.source import snapshot_into
 
 PLUGIN = Path(__file__).parents[2] / "examples/dengine-sm-sql"
 MODULE = PLUGIN / "dengine_sm_sql.py"

@@ -330,7 +330,7 @@ def test_large_answers_do_not_depend_on_chunks(tmp_path: Path) -> None:
 def test_small_transactions_cannot_fill_the_memory_of_a_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dengine_sm._loader.source._ANSWERS_BYTES", 5 << 20)
+    monkeypatch.setattr("dengine_sm.plugins._loader.source._ANSWERS_BYTES", 5 << 20)
     reads = [Transaction((), (Range(b"big"),) * count) for count in (3000, 2, 2, 2, 1)]
     commands = [*reads, Put(b"big", b"")]
 

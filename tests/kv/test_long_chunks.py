@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.nodes import BACKENDS, JournalEngine, node_on
 
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.contract import ApplyResult
 from dengine_sm.kv import Delete, GrantLease, KeepAlive, Put, Range, RevokeLease, encode_command
 from dengine_sm.kv._commands import Command

@@ -18,9 +18,9 @@ from support.nodes import JournalEngine
 from support.servers import SERVERS, FakeServer, Options, TrustedEngine
 
 from dengine_sm import CorruptionError
-from dengine_sm._identity import create_identity
 from dengine_sm.contract import Entry
 from dengine_sm.errors import RevisionError
+from dengine_sm.files import create_identity
 from dengine_sm.kv import (
     Compact,
     Configure,

@@ -5,7 +5,7 @@ import os
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log._embedded import FileLog, FileLogOptions, check_log, read_segment
 from dengine_sm.log.contract import Batch
 

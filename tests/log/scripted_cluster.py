@@ -9,8 +9,8 @@ from itertools import count
 
 from support.virtual_time import VirtualStore
 
-from dengine_sm._base.clock import LogClock, SystemClock
 from dengine_sm._base.format_names import KEY_VALUE_FORMAT
+from dengine_sm._base.system.clock import LogClock, SystemClock
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.log import _records
 from dengine_sm.log._retry import RetryPolicy

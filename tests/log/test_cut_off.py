@@ -13,11 +13,11 @@ from support.polling import until_result
 from support.tickets import Tickets
 
 from dengine_sm import CommitLogError
-from dengine_sm.api import client_pb2
+from dengine_sm._rpc import Channel, RpcError, Status
+from dengine_sm._rpc.api import client_pb2
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.client import Client
-from dengine_sm.etcd.messages import pb
 from dengine_sm.node import CutOffError
-from dengine_sm.rpc import Channel, RpcError, Status
 from dengine_sm.server._monitoring import Monitoring
 
 LEADER = {"hasleader": "true"}

@@ -5,8 +5,8 @@ import zlib
 import pytest
 
 from dengine_sm import CommitLogError, CorruptionError
-from dengine_sm._base.clock import LogClock, ManualClock
 from dengine_sm._base.codec import encode
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log._records import SEAL, Position, RecordDecoder, pack_commands, pack_mark
 from dengine_sm.log._version_entries import VersionEntry
 from dengine_sm.log.contract import Committed

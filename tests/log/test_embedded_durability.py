@@ -232,8 +232,12 @@ async def test_a_forked_child_blocks_before_it_writes_to_the_log(directory, monk
     async with opened(directory) as log:
         log.may_block = True
         with monkeypatch.context() as patch:
-            patch.setattr("dengine_sm._base.greenlets.os", SimpleNamespace(getpid=lambda: -1))
-            patch.setattr("dengine_sm._base.greenlets.time", SimpleNamespace(sleep=sleep))
+            patch.setattr(
+                "dengine_sm._base.concurrency.greenlets.os", SimpleNamespace(getpid=lambda: -1)
+            )
+            patch.setattr(
+                "dengine_sm._base.concurrency.greenlets.time", SimpleNamespace(sleep=sleep)
+            )
             with pytest.raises(InterruptedError):
                 await try_append(log, b"of the child")
 

@@ -14,7 +14,7 @@ from log.embedded_logs import (
     try_append,
 )
 
-from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.errors import CommitLogError, DataLossError, NotRunningError
 from dengine_sm.log._embedded import FileLog, check_log
 from dengine_sm.log._embedded.segments import HEADER, frames_in

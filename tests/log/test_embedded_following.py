@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 from log.embedded_logs import append, opened
 
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.errors import CorruptionError
 from dengine_sm.log._envelopes import envelopes_in
 from dengine_sm.log.contract import Batch, Coming, Committed, PurgedError

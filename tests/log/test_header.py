@@ -12,8 +12,8 @@ from support.applications import config_of
 from support.counter import InMemory
 
 from dengine_sm import CommitLogError, ConfigError, Machine, NodeBuilder, command
-from dengine_sm._admin.restore import seed_log
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._tools.restore import seed_log
 from dengine_sm.log._snapshot_manifest import SnapshotManifest
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of

@@ -22,7 +22,7 @@ from support.damage import SEED, damages, lay_out, read_tree, sampled
 from support.disk import Choice, Disk, newest, oldest, torn
 from support.effort import EFFORT
 
-from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.contract import ApplyResult, Entry, Outcome
 from dengine_sm.entries import EntryBlock, Results
 from dengine_sm.errors import DataLossError, ProposalOutcomeUnknown, StorageError

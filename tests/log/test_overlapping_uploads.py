@@ -19,7 +19,7 @@ async def test_an_upload_waits_for_the_previous_one(tmp_path, monkeypatch, caplo
     monkeypatch.setattr(f"{exchange}._UPLOAD_POLL_S", 0.01)
     limit_s = 0.05 if first_upload == "hangs" else 3600
     monkeypatch.setattr(f"{exchange}.size_of_files", lambda _: limit_s * (1 << 20))
-    monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
+    monkeypatch.setattr("dengine_sm._base.reporting.progress._INTERVAL_S", 0)
     caplog.set_level(logging.INFO, "dengine_sm.log")
     uploaders = []
     released = asyncio.Event()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_mark
 from dengine_sm.log.contract import Committed, SnapshotMark
 from dengine_sm.log.store import Record

@@ -12,7 +12,7 @@ from support.shared_nodes import FOR_EVER_S, PUT, node_of
 from support.tickets import Tickets
 from support.virtual_time import VirtualStore
 
-from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.system.clock import LogClock, SystemClock
 from dengine_sm.log.shared import SharedLog
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]

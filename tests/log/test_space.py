@@ -11,7 +11,7 @@ from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, wallet
 
 from dengine_sm import CommitLogError, DEngineError
-from dengine_sm._admin.purge import StillFullError, purge
+from dengine_sm._tools.purge import StillFullError, purge
 from dengine_sm.config import HistorySection, SnapshotSection
 from dengine_sm.log._records import Retention
 from dengine_sm.log.contract import PurgedError

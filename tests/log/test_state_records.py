@@ -2,7 +2,7 @@
 
 import pytest
 
-from dengine_sm._base.clock import LogClock, ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log._records import (
     Activity,
     Duty,

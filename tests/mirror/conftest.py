@@ -7,7 +7,7 @@ from support.applications import program
 from support.migrations import FILL, OLD, served
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
-from dengine_sm.application._hosted.mirror import follower
+from dengine_sm._mirror import follower
 
 
 @pytest.fixture

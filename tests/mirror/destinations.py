@@ -11,10 +11,10 @@ from support.cli import cli
 from support.polling import until
 
 from dengine_sm import Rejected, connect
-from dengine_sm._locations.log_urls import with_url
-from dengine_sm.application._hosted.mirror.service import mirror
+from dengine_sm._mirror.service import mirror
 from dengine_sm.cli._mirror import _opener
 from dengine_sm.config import NodeConfig
+from dengine_sm.plugins._locations.log_urls import with_url
 
 
 class Destination(ExitStack):

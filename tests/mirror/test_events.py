@@ -11,8 +11,8 @@ from support.migrations import DROP, NEW, OLD, edited, served
 from support.polling import until
 
 from dengine_sm import ConfigError
-from dengine_sm.application._hosted.mirror import sqlite
-from dengine_sm.application._hosted.mirror.tables import MirroredField
+from dengine_sm._mirror import sqlite
+from dengine_sm._mirror.tables import MirroredField
 from dengine_sm.application._runtime import maintenance
 
 STREETS = "SELECT street FROM customers ORDER BY key"
@@ -173,7 +173,7 @@ def test_an_erasure_waits_for_a_reader_while_changes_arrive(copy, data, old, pri
     async def keep_the_log(*_):
         """Only the purge's own entry tells the mirror of it then."""
 
-    monkeypatch.setattr("dengine_sm._admin.purge._delete_up_to", keep_the_log)
+    monkeypatch.setattr("dengine_sm._tools.purge._delete_up_to", keep_the_log)
     monkeypatch.setattr(sqlite, "_ATTEMPTS", 1)
     with serving(old, data) as do:
         do(f"self.customers[1].street = {private!r}")

@@ -8,7 +8,7 @@ from releases.processes import LAST_RELEASE, unpacked
 from support.cli import cli
 from support.migrations import served, shop
 
-from dengine_sm.application._hosted.mirror import follower
+from dengine_sm._mirror import follower
 
 HEAD = """
 from datetime import *

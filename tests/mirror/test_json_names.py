@@ -4,8 +4,8 @@ from contextlib import closing
 
 import pytest
 
-from dengine_sm.application._hosted.mirror.json_names import readers
-from dengine_sm.application._hosted.mirror.sqlite import Sqlite
+from dengine_sm._mirror.json_names import readers
+from dengine_sm._mirror.sqlite import Sqlite
 
 
 @pytest.mark.parametrize(

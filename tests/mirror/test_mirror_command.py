@@ -52,7 +52,7 @@ def test_a_wrong_argument_is_refused(words, code, text, old, tmp_path, monkeypat
 
 
 def test_postgresql_needs_the_extra(data, monkeypatch):
-    monkeypatch.delitem(sys.modules, "dengine_sm.application._hosted.mirror.postgres", False)
+    monkeypatch.delitem(sys.modules, "dengine_sm._mirror.postgres", False)
     monkeypatch.setitem(sys.modules, "psycopg", None)
 
     assert "[mirror]" in cli("mirror", "postgresql://127.0.0.1/x", "--target", data, code=3).output

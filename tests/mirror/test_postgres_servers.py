@@ -18,9 +18,9 @@ from support.polling import until
 from support.ports import free_port
 from support.postgres import new_server
 
-from dengine_sm._base.platform import signal_at_parent_death
-from dengine_sm.application._hosted.mirror import copy as copy_module
-from dengine_sm.application._hosted.mirror import postgres_url
+from dengine_sm._base.system.platform import signal_at_parent_death
+from dengine_sm._mirror import copy as copy_module
+from dengine_sm._mirror import postgres_url
 from dengine_sm.errors import ConfigError
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt")]

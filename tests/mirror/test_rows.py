@@ -7,9 +7,9 @@ from mirror.destinations import serving
 from support.migrations import OLD, edited, served, shop
 
 from dengine_sm import ConfigError
-from dengine_sm.application._hosted.mirror import backlog, replica
-from dengine_sm.application._hosted.mirror.database import UnavailableError
-from dengine_sm.application._hosted.mirror.follower import Report
+from dengine_sm._mirror import backlog, replica
+from dengine_sm._mirror.database import UnavailableError
+from dengine_sm._mirror.follower import Report
 from dengine_sm.cli import _mirror
 
 HEAD = "from decimal import Decimal\nfrom random import Random\nfrom typing import Annotated"

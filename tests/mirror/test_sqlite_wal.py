@@ -17,7 +17,7 @@ from support.cli import cli
 from support.migrations import FILL, OLD
 from support.polling import until
 
-from dengine_sm.application._hosted.mirror import sqlite
+from dengine_sm._mirror import sqlite
 
 VISITS = "SELECT value FROM visits"
 

@@ -8,8 +8,8 @@ from releases.processes import unpacked
 from support.applications import program
 from support.migrations import NEW, OLD, edited, served, shop
 
-from dengine_sm.application._hosted.mirror import sqlite
-from dengine_sm.application._hosted.mirror.copy import Copy
+from dengine_sm._mirror import sqlite
+from dengine_sm._mirror.copy import Copy
 
 pytestmark = pytest.mark.usefixtures("prompt")
 

@@ -8,11 +8,11 @@ from support.nodes import JournalEngine, put
 from support.wallets import Wallet, node_of, wallet
 
 from dengine_sm import Survives
-from dengine_sm._admin import recover
-from dengine_sm._backup.targets import delete_many, list_from
+from dengine_sm._tools import recover
 from dengine_sm.errors import PluginError
 from dengine_sm.kv import KeyValueStateMachine
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._backup.targets import delete_many, list_from
 
 
 @pytest.fixture

@@ -287,7 +287,7 @@ def test_the_check_of_decoded_bytes_does_not_abort_a_process_without_memory():
 
 WITHOUT_ANY_MEMORY = """
 import _testcapi
-from dengine_sm._base.shortage import free_reserve, keep_reserve
+from dengine_sm._base.system.shortage import free_reserve, keep_reserve
 
 def free_again(error):
     _testcapi.set_nomemory(0, 3)

@@ -7,8 +7,7 @@ from node.snapshotting_nodes import Prompt
 from support.wallets import Wallet, crash, wallet
 
 from dengine_sm import NodeBuilder, NodeConfig, Survives
-from dengine_sm._base.clock import LogClock, SystemClock
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._base.system.clock import LogClock, SystemClock
 from dengine_sm.config import NodeSection
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._abilities import LogAbilities
@@ -20,6 +19,7 @@ from dengine_sm.node._role import DEFAULT_ROLE
 from dengine_sm.node._state import chunks
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.machine_manager import MachineManager
+from dengine_sm.plugins._loader.source import MachineSource
 from dengine_sm.snapshots import SnapshotStore
 
 

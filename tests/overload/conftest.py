@@ -2,7 +2,7 @@ import time
 
 import pytest
 
-from dengine_sm._base.overload import gate
+from dengine_sm._base.concurrency.overload import gate
 from dengine_sm._connect.calls import call, command_queue
 
 

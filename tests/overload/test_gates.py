@@ -18,11 +18,11 @@ from support.polling import skip_time, until, until_async
 from support.urls import url as url
 
 from dengine_sm import ClientError, connect
-from dengine_sm._base import threads
-from dengine_sm._base.overload.gate import Gate
-from dengine_sm._base.overload.rule import Overload
-from dengine_sm._base.overload.shed import LIMIT, is_spared, was_shed
-from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
+from dengine_sm._base.concurrency import threads
+from dengine_sm._base.concurrency.overload.gate import Gate
+from dengine_sm._base.concurrency.overload.rule import Overload
+from dengine_sm._base.concurrency.overload.shed import LIMIT, is_spared, was_shed
+from dengine_sm._base.concurrency.unawaited import TASK_CALLS, TaskCalls
 from dengine_sm.client import Client
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import ProposalOutcomeUnknown
@@ -144,7 +144,9 @@ def gates(monkeypatch):
 
     made = []
     monkeypatch.setattr(Gate, "__init__", init)
-    monkeypatch.setattr("dengine_sm._base.overload.gate.after_attempt", lambda state, *_: state)
+    monkeypatch.setattr(
+        "dengine_sm._base.concurrency.overload.gate.after_attempt", lambda state, *_: state
+    )
     return made
 
 

@@ -16,7 +16,7 @@ from dengine_sm import (
     DEngineError,
     connect_async,
 )
-from dengine_sm._base.overload.shed import was_shed
+from dengine_sm._base.concurrency.overload.shed import was_shed
 from dengine_sm.client import Client
 
 TIMEOUT_S, MOST_CALLS = 0.6, 15_000

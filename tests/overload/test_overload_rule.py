@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
+from dengine_sm._base.concurrency.overload.rule import Attempt, Overload, after_attempt
 
 NEW = Overload(began_s=50)
 LIMITING = Overload(began_s=0, size=11, quickest_s=1, first_answer_s=50, last_answer_s=90)

@@ -15,8 +15,8 @@ from support.polling import until
 from support.urls import url as url
 
 from dengine_sm import ClientError, connect, connect_async
-from dengine_sm._base.overload.rule import Overload
-from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
+from dengine_sm._base.concurrency.overload.rule import Overload
+from dengine_sm._base.concurrency.unawaited import TASK_CALLS, TaskCalls
 from dengine_sm._connect.calls import command_queue, grpc_calls
 from dengine_sm.errors import ProposalOutcomeUnknown
 

@@ -11,8 +11,8 @@ from support.polling import until
 from support.variants import usually
 
 from dengine_sm import ClientError, Machine, connect, connect_async, query
-from dengine_sm._base import threads
-from dengine_sm._base.overload import gate, rule
+from dengine_sm._base.concurrency import threads
+from dengine_sm._base.concurrency.overload import gate, rule
 from dengine_sm._connect.calls import node_load
 
 may_end = threading.Event()

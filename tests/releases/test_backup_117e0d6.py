@@ -5,7 +5,7 @@ import json
 from pathlib import Path
 
 import pytest
-from backup.clock import virtual_clocks
+from node.backup.clock import virtual_clocks
 from releases.data.club import ClockedClub, Members
 from releases.data.read_1602308 import unpack
 from releases.readers import archive_of
@@ -13,10 +13,10 @@ from support.cli import cli
 from support.polling import until_async
 
 from dengine_sm import ManualClock, NodeBuilder, NodeConfig, connect_async
-from dengine_sm._backup import layout, merging
-from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.shipper import Shipper
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
+from dengine_sm.node._backup import layout, merging
+from dengine_sm.node._backup.directory import DirectoryTarget
+from dengine_sm.node._backup.shipper import Shipper
 
 
 async def answer_at(index):

@@ -7,9 +7,9 @@ from releases.processes import LAST_RELEASE, Release
 from support.tills import Till
 from support.wallets import crash, node_of
 
-from dengine_sm._backup import layout
-from dengine_sm._backup.directory import DirectoryTarget
 from dengine_sm.config import BackupSection
+from dengine_sm.node._backup import layout
+from dengine_sm.node._backup.directory import DirectoryTarget
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import OPTIONS
 

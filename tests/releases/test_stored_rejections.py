@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from dengine_sm import CustomRejected, Rejected
+from dengine_sm._adapters.rejected import is_deploy_pending
 from dengine_sm._base.codec import decode_pair, encode
-from dengine_sm._rejected import is_deploy_pending
 from dengine_sm.application import (
     CodeNotDeployed,
     DeployPending,

@@ -16,7 +16,7 @@ from releases.processes import Release
 from support.variants import with_repeats
 
 from dengine_sm import NodeBuilder
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.application._runtime.state import ApplicationState
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from support.polling import until_async
 
-from dengine_sm.rpc import Channel, RpcError, Server
+from dengine_sm._rpc import Channel, RpcError, Server
 
 
 async def echo(request, call):

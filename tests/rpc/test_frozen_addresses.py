@@ -12,7 +12,7 @@ from support.polling import until_async
 from support.ports import free_port
 from support.several_addresses import SOUND, name_for, sockets_to
 
-from dengine_sm.rpc import Channel, NotSentError, Server
+from dengine_sm._rpc import Channel, NotSentError, Server
 
 FROZEN = "127.0.0.3"
 

@@ -8,9 +8,9 @@ from contextlib import aclosing
 from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm._rpc import Channel, Limits, Server
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection
-from dengine_sm.rpc import Channel, Limits, Server
 from dengine_sm.server import NodeServer
 
 LAST_ID = 2**31 - 1

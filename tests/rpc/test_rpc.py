@@ -25,11 +25,11 @@ from support.effort import EFFORT
 from support.polling import skip_time, until_async
 from support.recorder import Recorder
 
-from dengine_sm.rpc import Call, Channel, Limits, NotSentError, RpcError, Server, Status, _frames
-from dengine_sm.rpc._client import parse_response
-from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, ErrorCode, frame
-from dengine_sm.rpc._messages import pack
-from dengine_sm.rpc._server import ServerConnection
+from dengine_sm._rpc import Call, Channel, Limits, NotSentError, RpcError, Server, Status, _frames
+from dengine_sm._rpc._client import parse_response
+from dengine_sm._rpc._frames import END_HEADERS, END_STREAM, ErrorCode, frame
+from dengine_sm._rpc._messages import pack
+from dengine_sm._rpc._server import ServerConnection
 
 MEGABYTES = bytes(range(256)) * 4096 * 3
 GREETING = _frames.PREFACE + frame(_frames.SETTINGS, 0, 0)
@@ -671,7 +671,7 @@ def test_works_on_uvloop(check: Any, service: Service) -> None:
 
 SHORT_OF_DESCRIPTORS = """
 import asyncio, os, resource, sys
-from dengine_sm.rpc import Server
+from dengine_sm._rpc import Server
 
 async def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))

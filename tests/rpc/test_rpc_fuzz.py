@@ -14,11 +14,11 @@ from collections.abc import Iterator
 
 from support.recorder import Recorder
 
-from dengine_sm.rpc import Call, Later, Server, _frames
-from dengine_sm.rpc._frames import END_HEADERS, END_STREAM, PADDED, WITH_PRIORITY, frame
-from dengine_sm.rpc._messages import pack
-from dengine_sm.rpc._server import ServerConnection
-from dengine_sm.rpc._web import Answer
+from dengine_sm._rpc import Call, Later, Server, _frames
+from dengine_sm._rpc._frames import END_HEADERS, END_STREAM, PADDED, WITH_PRIORITY, frame
+from dengine_sm._rpc._messages import pack
+from dengine_sm._rpc._server import ServerConnection
+from dengine_sm._rpc._web import Answer
 
 MESSAGE = pack(b"hi")
 

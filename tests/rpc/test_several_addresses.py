@@ -15,10 +15,10 @@ from support.ports import free_port
 from support.several_addresses import SILENT, SOUND, dropping_packets, name_for, sockets_to
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm._base import lookups
+from dengine_sm._base.system import lookups
+from dengine_sm._rpc import Channel, NotSentError, RpcError, Server, _client
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection
-from dengine_sm.rpc import Channel, NotSentError, RpcError, Server, _client
 from dengine_sm.server import NodeServer
 
 AUTHORITY = trustme.CA()

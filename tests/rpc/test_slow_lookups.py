@@ -15,8 +15,8 @@ from cluster.namespaces import ISOLATED, why_unavailable
 from support.polling import until_async
 from support.slow_lookups import SlowName
 
-from dengine_sm._base import lookups
-from dengine_sm.rpc import Channel, NotSentError, Server
+from dengine_sm._base.system import lookups
+from dengine_sm._rpc import Channel, NotSentError, Server
 
 
 async def echo(request, call):

@@ -12,7 +12,7 @@ import pytest
 import trustme
 from support.polling import until_async
 
-from dengine_sm.rpc import Channel, RpcError, Server, Status, _client, _dialling, _frames
+from dengine_sm._rpc import Channel, RpcError, Server, Status, _client, _dialling, _frames
 
 AUTHORITY = trustme.CA()
 

@@ -38,12 +38,13 @@ from dengine_sm import (
     command,
     query,
 )
+from dengine_sm._rpc import Channel, RpcError, Status
+from dengine_sm._rpc.etcd import SERVICES, pb
 from dengine_sm.application._containers.containers import length_in
 from dengine_sm.application._containers.layout import SESSIONS
 from dengine_sm.application._runtime.effects import Effect
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd.messages import SERVICES, pb
 from dengine_sm.kv import (
     Compact,
     Compare,
@@ -61,10 +62,7 @@ from dengine_sm.kv import (
     Transaction,
     encode_command,
 )
-from dengine_sm.rpc import Channel, RpcError, Status
-from dengine_sm.server import Access, NodeServer
-from dengine_sm.server._server import _OWN_SERVICES
-from dengine_sm.users import (
+from dengine_sm.kv._users import (
     ROOT,
     WRITE,
     Permission,
@@ -75,6 +73,8 @@ from dengine_sm.users import (
     hash_password,
     hash_token,
 )
+from dengine_sm.server import Access, NodeServer
+from dengine_sm.server._server import _OWN_SERVICES
 
 PAGE = Path(__file__).parents[2] / "docs/server/http-and-tls.md"
 KV = "/d_engine.client.RaftClientService/"

@@ -10,8 +10,8 @@ from support.sums import Sum
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection, ServerSection
+from dengine_sm.kv._users import User, Users, hash_token
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.users import User, Users, hash_token
 
 
 def node_of(machine, path, **server):

@@ -27,19 +27,19 @@ from dengine_sm import (
 )
 from dengine_sm._base import codec
 from dengine_sm._base.limits import MOST_COMMANDS, MOST_KEYS
-from dengine_sm.api import field_head
+from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc.api import field_head
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.application import result_of
-from dengine_sm.application._hosted.server import arguments
 from dengine_sm.application._model import result_size
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd import _kv, _watch
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import InSession, Put, Transaction, _commands, encode_command
+from dengine_sm.kv._users import User, change_users, hash_token
 from dengine_sm.node._commands import result_limit
-from dengine_sm.rpc import Channel, RpcError
 from dengine_sm.server import NodeServer, _calls
-from dengine_sm.users import User, change_users, hash_token
+from dengine_sm.server._application import arguments
+from dengine_sm.server._etcd import _kv, _watch
 
 ROOT_TOKEN = "of the settings, and long enough"
 RESULT_BYTES = 2 << 20

@@ -20,11 +20,11 @@ from support.etcd import METHODS
 from support.ports import free_port
 
 from dengine_sm import ClientError, ConfigError, NodeBuilder, NodeConfig, connect
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd.messages import pb
+from dengine_sm.kv._users import ROOT, UNUSABLE_PASSWORD, User, Users, change_users, hash_token
 from dengine_sm.server import NodeServer
-from dengine_sm.users import ROOT, UNUSABLE_PASSWORD, User, Users, change_users, hash_token
 
 PAGE = Path(__file__).parents[2] / "docs/server/http-and-tls.md"
 TOKEN = "of the settings, and long enough"

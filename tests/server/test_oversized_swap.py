@@ -10,7 +10,7 @@ import pytest
 from support.cli import cli_async
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm.api import client_pb2 as pb
+from dengine_sm._rpc.api import client_pb2 as pb
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, StateMachineSection
 from dengine_sm.errors import ClientError

@@ -11,17 +11,16 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
-from etcd.calls import METHODS
+from server.etcd.calls import METHODS
 from support.nodes import node_on
 from support.polling import until_async
 
-from dengine_sm._admin.purge import purge
-from dengine_sm._server_parts import feed, previous_values
-from dengine_sm._server_parts.previous_values import Copy
-from dengine_sm.api import client_pb2
+from dengine_sm._rpc import Channel
+from dengine_sm._rpc.api import client_pb2
+from dengine_sm._rpc.etcd import pb
+from dengine_sm._tools.purge import purge
 from dengine_sm.client import Client
 from dengine_sm.errors import RevisionError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.files import KEPT_FREE_BYTES
 from dengine_sm.kv import (
     Compact,
@@ -34,8 +33,9 @@ from dengine_sm.kv import (
     encode_command,
 )
 from dengine_sm.kv._state import PURGE_KEY
-from dengine_sm.rpc import Channel
 from dengine_sm.server import NodeServer
+from dengine_sm.server._key_value import feed, previous_values
+from dengine_sm.server._key_value.previous_values import Copy
 
 KEYS = [b"old/%02d" % number for number in range(40)]
 VALUES = [key.ljust(1000) for key in KEYS]
@@ -49,9 +49,9 @@ PURGE_COMMANDS = Put(PURGE_KEY, b""), Delete(PURGE_KEY)
 LOW_LIMITS = (
     "kv._history.HISTORY_ROW_BYTES",
     "kv._events.LARGE_REVISION_BYTES",
-    "_server_parts.feed._PAGE_BYTES",
-    "_server_parts.feed._UNREAD_BYTES",
-    "etcd._watch._RESPONSE_BYTES",
+    "server._key_value.feed._PAGE_BYTES",
+    "server._key_value.feed._UNREAD_BYTES",
+    "server._etcd._watch._RESPONSE_BYTES",
 )
 
 

@@ -8,9 +8,9 @@ from contextlib import aclosing
 import pytest
 from support.nodes import node_on
 
+from dengine_sm._rpc import Call, _frames
 from dengine_sm.client import Client
 from dengine_sm.errors import ClientError
-from dengine_sm.rpc import Call, _frames
 from dengine_sm.server import NodeServer
 
 

@@ -8,13 +8,13 @@ import pytest
 from support.polling import until_async
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm._server_parts.feed import Watcher
-from dengine_sm._server_parts.range_index import RangeIndex
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import Event, Put, encode_command
 from dengine_sm.kv._commands import is_in_range
 from dengine_sm.kv._state import end_of_prefix
 from dengine_sm.server import NodeServer
+from dengine_sm.server._key_value.feed import Watcher
+from dengine_sm.server._key_value.range_index import RangeIndex
 
 
 def random_key(random):

@@ -23,12 +23,12 @@ from support.polling import until_async
 from support.stubs import Stub
 
 from dengine_sm import Node, NodeBuilder, NodeConfig, ServerError
-from dengine_sm.api import client_pb2 as pb
-from dengine_sm.api import cluster_pb2, node_pb2
+from dengine_sm._rpc import Call, _frames
+from dengine_sm._rpc._messages import PREFIX
+from dengine_sm._rpc.api import client_pb2 as pb
+from dengine_sm._rpc.api import cluster_pb2, node_pb2
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.kv import Compact, Delete, Put, Range, Transaction, encode_command
-from dengine_sm.rpc import Call, _frames
-from dengine_sm.rpc._messages import PREFIX
 from dengine_sm.server import Access, NodeServer
 
 SERVICE = "/d_engine.client.RaftClientService/"

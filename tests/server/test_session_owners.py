@@ -11,9 +11,9 @@ from dengine_sm.application import result_of
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.kv import InSession, Put, Range, Transaction, encode_command
+from dengine_sm.kv._users import User, Users, change_users, hash_token
 from dengine_sm.log._envelopes import SESSION_UNKNOWN, Envelope
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.users import User, Users, change_users, hash_token
 
 ROOT_TOKEN = "of the settings, and long enough"
 ROLES = "write:a", "read:a", "call:count"

@@ -24,10 +24,10 @@ from dengine_sm import (
     connect_async,
     load_config,
 )
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.cli._running import noting_address
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection, ServerSection
-from dengine_sm.etcd.messages import pb
 from dengine_sm.server import Access, NodeServer
 
 TOKEN = "of the settings, and long enough"

@@ -37,9 +37,8 @@ _BOOT_S = 1000
 _SWITCH_S = 0.0002
 """The longest time that a thread takes to wake. The seed chooses it, and so orders the threads."""
 _PACKAGES = [
-    "_backup",
+    "_adapters",
     "_base",
-    "_simple",
     "application",
     "kv",
     "log",
@@ -338,10 +337,10 @@ def _replacements():
         by_id[id(real)] = module = _stand_in_for(real)
         for name in names:
             by_id[id(getattr(real, name))] = lambda *a, m=module, n=name: getattr(m, n)(*a)
-    names = ["dengine_sm.files", "dengine_sm._identity"]
+    names = ["dengine_sm.files"]
     for package in (importlib.import_module(f"dengine_sm.{one}") for one in _PACKAGES):
         found = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
-        names += [package.__name__, *(one.name for one in found if "_hosted" not in one.name)]
+        names += [package.__name__, *(one.name for one in found)]
     return [
         (module, name, by_id[id(value)])
         for module in map(importlib.import_module, names)

@@ -11,7 +11,6 @@ from support.kv_machines import snapshot_of
 from support.nodes import JournalEngine
 
 from dengine_sm import Entry, LogId
-from dengine_sm._identity import create_identity
 from dengine_sm.application import Application
 from dengine_sm.errors import (
     CorruptionError,
@@ -20,6 +19,7 @@ from dengine_sm.errors import (
     SnapshotError,
     StorageError,
 )
+from dengine_sm.files import create_identity
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
 from dengine_sm.snapshots import checksum_of
 from dengine_sm.storage._machine import damage_in, take_hashed

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from dengine_sm._base import sorting
 from dengine_sm.kv import MemoryEngine
 from dengine_sm.storage import _memory
+from dengine_sm.storage import _sorting as sorting
 
 
 @pytest.fixture

@@ -15,11 +15,11 @@ from support import postgres
 from support.polling import until
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, StorageError, command, query
-from dengine_sm._admin import recover
-from dengine_sm._identity import create_identity
-from dengine_sm._loader.load import backend_source
+from dengine_sm._tools import recover
 from dengine_sm.config import NodeSection, StateMachineSection
+from dengine_sm.files import create_identity
 from dengine_sm.kv import Put, encode_command, state_id
+from dengine_sm.plugins._loader.load import backend_source
 
 psycopg = pytest.importorskip("psycopg")
 postgres_dsn = postgres.postgres_dsn

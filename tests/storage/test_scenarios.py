@@ -9,10 +9,10 @@ from conformance.engines import DictEngine, DictView, OnDisk, subject_of
 from support.cli import cli
 
 from dengine_sm import PluginError
-from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.conformance._engine.operations import run_scenarios
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv import key_value_backend
+from dengine_sm.plugins._loader.trial_run import check_machine
 
 
 class Strict(DictEngine):
@@ -148,7 +148,7 @@ def test_a_node_refuses_an_engine_whose_mistake_is_cheap_to_find(engine):
 
 def test_a_node_starts_with_an_engine_that_only_the_command_refuses(monkeypatch):
     backend = key_value_backend("mine", OnePage, survives=OnePage.survives)
-    monkeypatch.setattr("dengine_sm._loader.load.find", lambda *_: backend)
+    monkeypatch.setattr("dengine_sm.plugins._loader.load.find", lambda *_: backend)
 
     check(OnePage)
 

@@ -26,7 +26,7 @@ def small_states_are_sealed(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("dengine_sm.storage._seal_and_scrub._SEALED_BYTES", 0)
-    monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
+    monkeypatch.setattr("dengine_sm._base.reporting.progress._INTERVAL_S", 0)
     caplog.set_level(logging.INFO)
 
 

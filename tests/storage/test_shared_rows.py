@@ -13,7 +13,7 @@ from support.applications import Inventory, application_of, config_of, node_of
 from support.effort import EFFORT
 from support.nodes import BACKENDS
 
-from dengine_sm.application._hosted.connect.shared_rows import open_shared_rows
+from dengine_sm._connect.application.shared_rows import open_shared_rows
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, StorageError
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine

@@ -7,12 +7,12 @@ import pytest
 from support.nodes import ENGINES, source_of
 
 from dengine_sm import Entry
-from dengine_sm._loader.source import snapshot_into
 from dengine_sm.errors import CorruptionError
 from dengine_sm.kv import Compact, Delete, Put, _history, encode_command
 from dengine_sm.kv._all_rows import complete_rows
 from dengine_sm.kv._history import HistoryRow, records_since
 from dengine_sm.kv._state import AFTER_HISTORY, HISTORY, State
+from dengine_sm.plugins._loader.source import snapshot_into
 from dengine_sm.storage import _rows, _store
 from dengine_sm.storage._rows import STATE, blocks_of, in_order, rows_of
 

@@ -15,7 +15,6 @@ from support.applications import Inventory, application_of, node_of
 from support.nodes import ENGINES, JournalEngine, source_of
 
 from dengine_sm import Entry, LogId, SnapshotMetadata
-from dengine_sm._loader.source import snapshot_into
 from dengine_sm.application import Application
 from dengine_sm.errors import (
     ConfigError,
@@ -25,6 +24,7 @@ from dengine_sm.errors import (
     StorageError,
 )
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
+from dengine_sm.plugins._loader.source import snapshot_into
 from dengine_sm.snapshots import checksum_of, describe
 from dengine_sm.storage import _machine, _replacement, _rows, _snapshot_file
 from dengine_sm.storage._snapshot_file import SNAPSHOT_FILE

@@ -5,7 +5,7 @@ from log.embedded_logs import open_files_in
 
 from dengine_sm import LogId
 from dengine_sm._base.codec import encode
-from dengine_sm._old_formats.preview2 import machine_snapshot
+from dengine_sm.application._format1 import snapshot as machine_snapshot
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError
 from dengine_sm.storage import _rows
 from dengine_sm.storage._rows import STATE

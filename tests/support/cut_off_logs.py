@@ -9,7 +9,7 @@ import pytest
 from simulation.store import Servers, Store
 
 from dengine_sm import NodeBuilder
-from dengine_sm._base.clock import SystemClock
+from dengine_sm._base.system.clock import SystemClock
 from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.log import _outage
 from dengine_sm.log.shared import SharedLog

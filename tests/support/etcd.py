@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from dengine_sm.etcd.messages import SERVICES
+from dengine_sm._rpc.etcd import SERVICES
 from support.ports import free_port
 
 ETCD = os.environ.get("ETCD") or shutil.which("etcd")

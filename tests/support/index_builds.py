@@ -34,7 +34,7 @@ class Gate:
         )
         for module in (
             "application._deploy.row_check",
-            "application._hosted.connect.preparation",
+            "_connect.application.preparation",
         ):
             monkeypatch.setattr(f"dengine_sm.{module}.SHOW_S", 0.01)
 

@@ -14,8 +14,8 @@ from dengine_sm import (
     QueryError,
 )
 from dengine_sm.config import NodeSection
+from dengine_sm.kv._users import Users
 from dengine_sm.snapshots import checksum_of
-from dengine_sm.users import Users
 
 
 class Lines(BaseStateMachine):

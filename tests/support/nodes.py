@@ -8,16 +8,16 @@ import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from dengine_sm._base.clock import Clock, SystemClock
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._loader.load import backend_source
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._base.system.clock import Clock, SystemClock
 from dengine_sm.config import NodeConfig, NodeSection, SnapshotSection
 from dengine_sm.contract import Survives
 from dengine_sm.kv import Engine, KeyValueStateMachine, Put, encode_command
 from dengine_sm.log._embedded.writer import FileLog, FileLogOptions
 from dengine_sm.node import Node
 from dengine_sm.plugins import Backend, installed
+from dengine_sm.plugins._loader.load import backend_source
+from dengine_sm.plugins._loader.source import MachineSource
 
 
 class JournalView:

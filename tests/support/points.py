@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from loader.toy_plugins import install
 
 from dengine_sm import NodeBuilder, load_config
+from support.toy_plugins import install
 from support.wallets import crash
 
 POINTS = """

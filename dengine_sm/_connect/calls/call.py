@@ -6,9 +6,9 @@ import time
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, ClassVar
 
-from dengine_sm._base.overload.shed import is_spared
-from dengine_sm._base.unawaited import TASK_CALLS
-from dengine_sm._base.waiters import Waiter
+from dengine_sm._base.concurrency.overload.shed import is_spared
+from dengine_sm._base.concurrency.unawaited import TASK_CALLS
+from dengine_sm._base.concurrency.waiters import Waiter
 
 if TYPE_CHECKING:
     from dengine_sm._connect.calls.series import Series

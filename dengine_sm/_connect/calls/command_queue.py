@@ -9,8 +9,9 @@ command of a batch borrows a session of its own.
 
 The commands of `execute_many` are calls like any other, and `series.py` keeps them in order.
 
-In an overload, `_base/overload/rule.py` limits the batches, and sheds calls that still wait here.
-For that rule, a call is *under way* from when it leaves the queue until its attempt has ended.
+In an overload, `_base/concurrency/overload/rule.py` limits the batches, and sheds calls that still
+wait here. For that rule, a call is *under way* from when it leaves the queue until its attempt has
+ended.
 """
 
 from __future__ import annotations
@@ -26,14 +27,14 @@ from contextvars import Context
 from itertools import count, islice, takewhile
 from typing import Any, cast
 
-from dengine_sm._base.call_errors import as_wrong_call, lasting_like
-from dengine_sm._base.library_errors import LibraryError
-from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._base.loop_thread import limit_of
-from dengine_sm._base.overload.rule import Attempt, Overload, after_attempt
-from dengine_sm._base.overload.shed import SPARED, shed_error
-from dengine_sm._base.retries import doubled_s, sleep
-from dengine_sm._base.waiters import tell
+from dengine_sm._base.concurrency.call_errors import as_wrong_call, lasting_like
+from dengine_sm._base.concurrency.loop_guard import cancel_all
+from dengine_sm._base.concurrency.loop_thread import limit_of
+from dengine_sm._base.concurrency.overload.rule import Attempt, Overload, after_attempt
+from dengine_sm._base.concurrency.overload.shed import SPARED, shed_error
+from dengine_sm._base.concurrency.retries import doubled_s, sleep
+from dengine_sm._base.concurrency.waiters import tell
+from dengine_sm._base.reporting.library_errors import LibraryError
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import CommandClient, Outcomes, send_batch
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, crashed, failure

@@ -6,7 +6,7 @@ Each message has these parts, in order. A size takes four bytes, and an outcome 
     answer    size of the value, an outcome from `Answer`, the value
 
 A connection carries one request at a time, and each request is one attempt. The socket of
-`application/_hosted/connect/feed.py` has the same framing.
+`_connect/application/feed.py` has the same framing.
 
 The payload of a batch of commands is `Sender.socket_prefix`, and then a CBOR array of the commands.
 The answer has an item for each command: `[is_refusal, index, outcome, value]`, or an error as
@@ -28,12 +28,12 @@ from struct import Struct
 from typing import Any, TypeAlias, cast
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.signals import raise_interruption
+from dengine_sm._base.system.signals import raise_interruption
+from dengine_sm._rpc import _unix
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 from dengine_sm.node import Node
 from dengine_sm.node._state.session_table import Refusal
-from dengine_sm.rpc import _unix
 
 MOST_BYTES = 256 << 20
 """The largest message on the private sockets; a `Client` accepts the same size."""

@@ -8,10 +8,10 @@ import time
 from contextlib import suppress
 from typing import Any, Protocol
 
-from dengine_sm._base.loop_thread import LoopThread, limit_of, too_late
-from dengine_sm._base.overload.gate import Gate
-from dengine_sm._base.unfrozen_time import unfrozen_s
-from dengine_sm._base.waiters import Deadlines
+from dengine_sm._base.concurrency.loop_thread import LoopThread, limit_of, too_late
+from dengine_sm._base.concurrency.overload.gate import Gate
+from dengine_sm._base.concurrency.unfrozen_time import unfrozen_s
+from dengine_sm._base.concurrency.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_socket import SocketPool
 from dengine_sm._connect.calls.node_load import NodeLoad

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import logging
 
-from dengine_sm._base.call_errors import lasting_like
-from dengine_sm._base.short_traceback import one_line
-from dengine_sm._server_parts.errors import status_for
+from dengine_sm._base.concurrency.call_errors import lasting_like
+from dengine_sm._base.reporting.short_traceback import one_line
+from dengine_sm._rpc._messages import NOTHING_DONE
 from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
-from dengine_sm.rpc._messages import NOTHING_DONE
+from dengine_sm.server._key_value.errors import status_for
 
 TEMPORARY = ("UNAVAILABLE", "DEADLINE_EXCEEDED", "FAILED_PRECONDITION")
 """The codes of the errors after which another attempt may succeed."""

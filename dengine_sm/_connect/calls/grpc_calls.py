@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
-from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm.client._client import (
     Client,
     apply_result,

@@ -11,8 +11,8 @@ import math
 import time
 from contextlib import suppress
 
-from dengine_sm._base.loop_thread import LoopThread
-from dengine_sm._base.threads import measure_parallel
+from dengine_sm._base.concurrency.loop_thread import LoopThread
+from dengine_sm._base.concurrency.threads import measure_parallel
 from dengine_sm._connect.calls.router import Router
 from dengine_sm.errors import ClientError
 

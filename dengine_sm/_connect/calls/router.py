@@ -10,10 +10,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from dengine_sm._base.call_errors import as_wrong_call, lasting_like
-from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._base.loop_thread import too_late
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency.call_errors import as_wrong_call, lasting_like
+from dengine_sm._base.concurrency.loop_guard import cancel_all
+from dengine_sm._base.concurrency.loop_thread import too_late
+from dengine_sm._base.concurrency.retries import Backoff
 from dengine_sm._connect import late_imports
 from dengine_sm._connect.calls.command_queue import FIRST_PAUSE_S, LONGEST_PAUSE_S, CommandQueue
 from dengine_sm._connect.calls.errors import TEMPORARY, closed, failure

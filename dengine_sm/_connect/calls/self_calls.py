@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dengine_sm._simple.thread import current
+from dengine_sm._adapters.simple.thread import current
 from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:

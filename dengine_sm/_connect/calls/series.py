@@ -12,10 +12,10 @@ import time
 from collections import deque
 from typing import TypeAlias
 
-from dengine_sm._base.waiters import Waiter
+from dengine_sm._adapters.rejected import is_not_deployed
+from dengine_sm._base.concurrency.waiters import Waiter
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.errors import failure
-from dengine_sm._rejected import is_not_deployed
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ResultLostError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS

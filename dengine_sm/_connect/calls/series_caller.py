@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from dengine_sm._base.loop_thread import limit_of, too_late
+from dengine_sm._base.concurrency.loop_thread import limit_of, too_late
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.errors import failure

@@ -7,7 +7,7 @@ from collections import deque
 from contextlib import suppress
 from contextvars import Context
 
-from dengine_sm._base.overload.shed import warn_of_shedding
+from dengine_sm._base.concurrency.overload.shed import warn_of_shedding
 from dengine_sm._connect.calls.errors import TEMPORARY
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm.errors import ClientError

@@ -11,17 +11,17 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from dengine_sm._base.loop_thread import too_late
-from dengine_sm._base.overload.shed import LIMIT, is_spared
-from dengine_sm._base.signals import raise_interruption
-from dengine_sm._base.threads import QueryThreads
-from dengine_sm._base.waiters import Waiter, tell
+from dengine_sm._adapters.simple.adapter import has_thread
+from dengine_sm._adapters.simple.local_query import LocalQueries
+from dengine_sm._adapters.simple.thread import current
+from dengine_sm._base.concurrency.loop_thread import too_late
+from dengine_sm._base.concurrency.overload.shed import LIMIT, is_spared
+from dengine_sm._base.concurrency.threads import QueryThreads
+from dengine_sm._base.concurrency.waiters import Waiter, tell
+from dengine_sm._base.system.signals import raise_interruption
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.custom.router import CustomRouter
-from dengine_sm._simple.adapter import has_thread
-from dengine_sm._simple.local_query import LocalQueries
-from dengine_sm._simple.thread import current
 from dengine_sm.errors import (
     ConfigError,
     DEngineError,

@@ -8,9 +8,9 @@ from enum import IntEnum
 
 import attrs
 
-from dengine_sm._base.boot_time import boot_time_ns
+from dengine_sm._adapters import loaded_code
 from dengine_sm._base.module_digests import digest
-from dengine_sm._connect.election import loaded_code
+from dengine_sm._base.system.boot_time import boot_time_ns
 from dengine_sm._connect.target import Directory
 
 CLASS = loaded_code.CLASS

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from dengine_sm._connect.calls.command_socket import MOST_BYTES
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
+from dengine_sm._rpc import _unix
 from dengine_sm.files import storage_errors
-from dengine_sm.rpc import _unix
 
 
 class Peers:

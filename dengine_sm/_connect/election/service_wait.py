@@ -11,9 +11,9 @@ import logging
 import math
 from contextlib import suppress
 
-from dengine_sm._base.unfrozen_time import unfrozen_s
+from dengine_sm._base.concurrency.unfrozen_time import unfrozen_s
 from dengine_sm._connect.target import Directory
-from dengine_sm._history.shared_log import unopened_log
+from dengine_sm._tools.history.shared_log import unopened_log
 from dengine_sm.errors import ClientError, CommitLogError, DEngineError
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.node._process_notes import FirstStartNote

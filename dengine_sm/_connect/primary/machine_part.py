@@ -11,11 +11,11 @@ if TYPE_CHECKING:
 
     from dengine_sm._connect.election.worker import DeployCheck
     from dengine_sm._connect.target import Directory
-    from dengine_sm._loader.source import MachineSource
     from dengine_sm.entries import EntryBlock
     from dengine_sm.log.contract import CommitLog
     from dengine_sm.node import Node, NodeBuilder
     from dengine_sm.node._role import HeadStart
+    from dengine_sm.plugins._loader.source import MachineSource
 
 
 class Sockets(NamedTuple):

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 
 from dengine_sm._connect import late_imports
 from dengine_sm._connect.calls.command_socket import MOST_BYTES
-from dengine_sm._server_parts.errors import cannot_listen
+from dengine_sm._rpc._listener import Listener
 from dengine_sm.node import Node
-from dengine_sm.rpc._listener import Listener
+from dengine_sm.server._key_value.errors import cannot_listen
 
 if TYPE_CHECKING:
-    from dengine_sm import rpc
+    from dengine_sm import _rpc as rpc
     from dengine_sm.server import NodeServer
 
 _GRACE_S = 0.5

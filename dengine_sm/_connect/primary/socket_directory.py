@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from dengine_sm._base.os_errors import needing
+from dengine_sm._base.system.os_errors import needing
 from dengine_sm.files import storage_errors, sync_path
 
 

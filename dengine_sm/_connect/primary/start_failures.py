@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import os
 
-from dengine_sm._base.call_errors import is_lasting
+from dengine_sm._adapters.rejected import Rejected
+from dengine_sm._base.concurrency.call_errors import is_lasting
 from dengine_sm._base.format_names import is_older
-from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm._connect.calls.self_calls import SelfCallError
 from dengine_sm._connect.election.worker import WorkerState
-from dengine_sm._locations.log_urls import is_cache
-from dengine_sm._rejected import Rejected
 from dengine_sm.errors import (
     ClientError,
     ConfigError,
@@ -31,6 +30,7 @@ from dengine_sm.errors import (
 from dengine_sm.files import is_full_disk
 from dengine_sm.node._state.failed_command import failed_command
 from dengine_sm.node._versions.refusals import OutvotedError
+from dengine_sm.plugins._locations.log_urls import is_cache
 
 _AFTER_LASTING_MS = 10_000
 """After a start has failed in a way that a retry would repeat, the next start waits this long.

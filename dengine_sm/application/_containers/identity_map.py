@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from sys import getrefcount
 from typing import Any, TypeAlias, TypeVar
 
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.application._containers import aliases
 from dengine_sm.application._containers.change_detection import Watch
 from dengine_sm.application._containers.containers import (

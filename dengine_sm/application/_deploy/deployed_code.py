@@ -15,8 +15,8 @@ from collections.abc import Collection, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
+from dengine_sm._adapters import loaded_code
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._connect.election import loaded_code
 from dengine_sm.application._model.definition import MachineClass
 
 _MOST_NAMED_MODULES = 3

@@ -6,9 +6,9 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, runtime_checkable
 
 from dengine_sm._base.signatures import offered
-from dengine_sm._evaluation import EvaluationContext
 from dengine_sm.application._model.schema_change import Declarations
 from dengine_sm.application._runtime.state import ApplicationState, Maintenance
+from dengine_sm.contract import EvaluationContext
 
 
 class Processes(Protocol):

@@ -14,7 +14,7 @@ import logging
 from typing import Any
 
 from dengine_sm._base.codec import encode
-from dengine_sm._base.progress import ProgressLog
+from dengine_sm._base.reporting.progress import ProgressLog
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import CHECKS
 from dengine_sm.application._model.schema_agreement import ANNOUNCE_MS

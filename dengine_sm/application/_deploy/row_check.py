@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from dengine_sm._base.threads import in_daemon
+from dengine_sm._base.concurrency.threads import in_daemon
 from dengine_sm.application._deploy import progress
 from dengine_sm.application._deploy.node_access import NodeAccess
 from dengine_sm.application._deploy.progress import SHOW_S, CheckProgress

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import count, repeat
 from typing import Any
 
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.application._inspect.browse import Json, _container, form_of, item_of, marks_at
 from dengine_sm.application._json.writing import stored_json_of
 from dengine_sm.application._model.schema_reader import (

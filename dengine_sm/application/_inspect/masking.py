@@ -6,7 +6,7 @@ from base64 import b64decode, b64encode
 from contextlib import suppress
 from typing import Any
 
-from dengine_sm._base.password_masking import MASK, is_secret_name, masked_urls
+from dengine_sm._base.text.password_masking import MASK, is_secret_name, masked_urls
 from dengine_sm.application._json.writing import object_or_pairs
 
 

@@ -10,7 +10,7 @@ from decimal import Decimal
 from math import copysign, inf, isinf, isnan, ulp
 from typing import NamedTuple, TypeAlias
 
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.application._json.writing import duration_text, stored_json_of
 
 SqlValue: TypeAlias = int | float | str | bytes | None

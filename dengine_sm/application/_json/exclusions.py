@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.application._json.writing import json_of, object_or_pairs
 from dengine_sm.application._types import records
 from dengine_sm.application._types.pydantic_rules import is_pydantic

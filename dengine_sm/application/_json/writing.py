@@ -10,7 +10,7 @@ from enum import Enum, Flag
 from math import isfinite
 from typing import Any, TypeAlias
 
-from dengine_sm._base.json_text import dumps
+from dengine_sm._base.text.json_text import dumps
 from dengine_sm.application._types import pydantic_support, records
 from dengine_sm.application._types.kinds import flag_names
 from dengine_sm.application._types.pydantic_rules import Rules, rules_of

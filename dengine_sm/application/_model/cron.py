@@ -15,7 +15,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from zoneinfo import ZoneInfo
 
-from dengine_sm._base.points_in_time import readings_ms, shown
+from dengine_sm._base.text.points_in_time import readings_ms, shown
 
 _NICKNAMES = {"@hourly": "0 * * * *", "@daily": "0 0 * * *", "@midnight": "0 0 * * *"}
 _NICKNAMES |= {"@weekly": "0 0 * * 0", "@monthly": "0 0 1 * *"}

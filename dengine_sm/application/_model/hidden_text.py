@@ -7,7 +7,7 @@ import traceback
 from functools import lru_cache
 from types import TracebackType
 
-from dengine_sm._base.remote_traceback import frames_at
+from dengine_sm.application._remote_traceback import frames_at
 
 _HIDDEN = "(its text is hidden, because it may have a Secret)"
 _WITHOUT_TEXT = re.compile(rf"[^:]*(: {re.escape(_HIDDEN)})?")

@@ -32,9 +32,9 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Literal
 
-from dengine_sm._base import tracing
 from dengine_sm._base.codec import decode_foreign, encode, split_foreign
-from dengine_sm._base.tracing import API, PROVIDER, Carrier
+from dengine_sm._base.reporting import tracing
+from dengine_sm._base.reporting.tracing import API, PROVIDER, Carrier
 from dengine_sm.application._model.task_options import RetryAfter
 from dengine_sm.application.failures import Rejected
 

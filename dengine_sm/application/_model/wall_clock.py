@@ -9,8 +9,8 @@ the last batch of commands has seen, all in ms:
 
 from __future__ import annotations
 
-from dengine_sm._base.clock import JUMP_MS
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.system.clock import JUMP_MS
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.layout import CLOCK
 from dengine_sm.storage._overlay import Overlay

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from time import perf_counter
 from typing import Any, NamedTuple, TypeVar
 
-from dengine_sm._base.histogram import BOUNDS_S
-from dengine_sm._rejected import is_deploy_pending
+from dengine_sm._adapters.rejected import is_deploy_pending
+from dengine_sm._base.reporting.histogram import BOUNDS_S
 from dengine_sm.application.failures import CommandFailed, Rejected
 
 T = TypeVar("T")

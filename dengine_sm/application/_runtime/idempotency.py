@@ -8,8 +8,8 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._adapters.rejected import is_deploy_pending
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._rejected import is_deploy_pending
 from dengine_sm.application._containers.containers import StateDict
 from dengine_sm.application._containers.layout import IDEMPOTENCY_KEYS
 from dengine_sm.application._model.definition import MachineClass

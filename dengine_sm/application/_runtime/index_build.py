@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from dengine_sm._base.sorting import sorted_parts
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.spans import END
 from dengine_sm.application._containers.table_reader import sort_key_in
+from dengine_sm.storage._sorting import sorted_parts
 
 
 class IndexBuild:

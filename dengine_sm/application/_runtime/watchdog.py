@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
-from dengine_sm._base.frames import current_frames
+from dengine_sm._base.concurrency.frames import current_frames
 
 _POLL_S = 0.25
 _FIRST_REPORT_S = 2.0

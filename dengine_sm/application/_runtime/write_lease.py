@@ -28,10 +28,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from dengine_sm._evaluation import EvaluationContext
 from dengine_sm.application._runtime import effects
 from dengine_sm.application._runtime.effects import Effect, Progress
-from dengine_sm.contract import ApplyResult
+from dengine_sm.contract import ApplyResult, EvaluationContext
 from dengine_sm.errors import DEngineError
 
 SILENT_S = 1.0

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm._base.unawaited import TaskCalls
+from dengine_sm._base.concurrency.unawaited import TaskCalls
 from dengine_sm.application._model.task_records import TaskSignature
 from dengine_sm.application._model.tasks import PendingTask, Task
 from dengine_sm.application._runtime.backlog import Lane

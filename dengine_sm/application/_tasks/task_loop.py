@@ -8,9 +8,9 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
-from dengine_sm._base.loop_guard import running_loop
-from dengine_sm._base.loop_thread import SHARED_LOOP, loop_for_user
-from dengine_sm._base.unfrozen_time import unfrozen_s
+from dengine_sm._base.concurrency.loop_guard import running_loop
+from dengine_sm._base.concurrency.loop_thread import SHARED_LOOP, loop_for_user
+from dengine_sm._base.concurrency.unfrozen_time import unfrozen_s
 
 _CLEANUP_S = 2.0
 _POLL_S = 0.005

@@ -13,7 +13,7 @@ from typing import Any, get_args, get_origin
 
 import attrs
 
-from dengine_sm._rejected import Rejected
+from dengine_sm._adapters.rejected import Rejected
 from dengine_sm.application._refused_code import RefusedCode, RefusedCodeError, refuse
 from dengine_sm.application._types import pydantic_support
 from dengine_sm.application._types.hints import hints_of, unqualified

@@ -12,16 +12,16 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from dengine_sm._admin.restore import restore_range
-from dengine_sm._backup.ownership import Note
-from dengine_sm._backup.reader import InContinuousBackup, despite_expiry
-from dengine_sm._backup.targets import SUPPLIED
-from dengine_sm._history.source import range_of
+from dengine_sm._tools.history.source import range_of
+from dengine_sm._tools.restore import restore_range
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.conformance._backup_target.subject import URL, Open, Retrying
 from dengine_sm.conformance._hosts.agent import Agent, config_of, digest
 from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node, NodeBuilder
+from dengine_sm.node._backup.ownership import Note
+from dengine_sm.node._backup.reader import InContinuousBackup, despite_expiry
+from dengine_sm.node._backup.targets import SUPPLIED
 from dengine_sm.node._internal import core_of
 
 

@@ -18,7 +18,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from dengine_sm._backup import layout
 from dengine_sm.conformance._backup_target.agent import TargetAgent
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial
@@ -29,6 +28,7 @@ from dengine_sm.conformance._hosts.host import Host, HostDiedError
 from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
 from dengine_sm.conformance._hosts.tripwire import is_sync_or_request, lacks_sync
 from dengine_sm.conformance._log_store.trial import random_name, together
+from dengine_sm.node._backup import layout
 
 _STEPS = {"write": 3, "snapshot": 2, "purge": 1, "restart": 1, "kill": 1, "take_over": 1, "mix": 1}
 _FAULTS = {

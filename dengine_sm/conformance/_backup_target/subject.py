@@ -9,8 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._backup.directory import DirectoryTarget
-from dengine_sm._backup.targets import check_url, open_target, optional
 from dengine_sm.backup import (
     BackupTarget,
     ObjectExistsError,
@@ -22,6 +20,8 @@ from dengine_sm.conformance._log_store.subject import PLACEHOLDER
 from dengine_sm.conformance._log_store.trial import random_name
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import storage_errors
+from dengine_sm.node._backup.directory import DirectoryTarget
+from dengine_sm.node._backup.targets import check_url, open_target, optional
 from dengine_sm.plugins import without_secrets
 
 Open = Callable[[str], BackupTarget]

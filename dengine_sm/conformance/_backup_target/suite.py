@@ -16,8 +16,6 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dengine_sm._backup.targets import optional
-from dengine_sm._loader.backup_target import checked
 from dengine_sm.backup import (
     MAX_DELETED_NAMES,
     MAX_OBJECT_BYTES,
@@ -31,7 +29,9 @@ from dengine_sm.conformance._backup_target.life import check_life
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial, profile_and_seed, refuse_replacing
 from dengine_sm.conformance._harness.fork_server import fork
+from dengine_sm.node._backup.targets import optional
 from dengine_sm.plugins import without_secrets
+from dengine_sm.plugins._loader.backup_target import checked
 
 _CLAUSES = {
     "test_objects_outlive_their_writer": "TARGET-1",

@@ -16,8 +16,8 @@ from itertools import count
 
 import attrs
 
-from dengine_sm._simple.attributes import attributes_of
-from dengine_sm._simple.boundary import authors_object
+from dengine_sm._adapters.simple.attributes import attributes_of
+from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.conformance._commands.messages import Field, fields_of
 from dengine_sm.conformance._commands.variations import holding_text
 from dengine_sm.conformance._harness.budgets import work_s

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from dengine_sm._base.threads import awaited
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from itertools import accumulate, compress, product
 
+from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._base.signatures import offered
-from dengine_sm._capabilities import Capabilities
 from dengine_sm.conformance._checks import idle_readers, optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, races, shared_readers

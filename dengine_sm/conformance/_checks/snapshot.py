@@ -11,11 +11,11 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._base.platform import IS_FREE_THREADED
-from dengine_sm._base.processes import anonymous_memory
-from dengine_sm._base.source_lines import defined_at
-from dengine_sm._capabilities import is_reproducible
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.capabilities import is_reproducible
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._base.reporting.source_lines import defined_at
+from dengine_sm._base.system.platform import IS_FREE_THREADED
+from dengine_sm._base.system.processes import anonymous_memory
 from dengine_sm.conformance._checks import (
     busy_snapshots,
     each_command,

@@ -14,8 +14,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.processes import held_resources
-from dengine_sm._loader.load import declared_survives
+from dengine_sm._base.system.processes import held_resources
 from dengine_sm.conformance._checks import isolation
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine.long_views import HoldingFixtures
@@ -26,6 +25,7 @@ from dengine_sm.conformance._subject.trial import Trial, check
 from dengine_sm.contract import Entry, SnapshotMetadata, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, StorageError
+from dengine_sm.plugins._loader.load import declared_survives
 
 _ROUNDS = 50
 _MOST_ROUNDS = 150

@@ -19,10 +19,9 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._adapters.simple.boundary import adapted
+from dengine_sm._adapters.traits import traits_of
 from dengine_sm._base.format_names import as_declared
-from dengine_sm._loader.earlier_version import with_same_options
-from dengine_sm._simple.boundary import adapted
-from dengine_sm._traits import traits_of
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
 from dengine_sm.conformance._harness.findings import Finding, Sides, differ, shown
 from dengine_sm.conformance._subject.case import Case, Chunks
@@ -33,6 +32,7 @@ from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import ApplyResult, Entry, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
+from dengine_sm.plugins._loader.earlier_version import with_same_options
 from dengine_sm.snapshots import PublishedSnapshot, describe
 
 Create = Callable[[Path], StateMachine]

@@ -12,7 +12,7 @@ from typing import Any
 from dengine_sm.conformance._commands import messages
 from dengine_sm.conformance._commands.messages import ENCODERS, Field, converted, readings
 
-# `application/_hosted/conformance/pools.py` has its own awkward names, amounts and dates for a
+# `conformance/_application/pools.py` has its own awkward names, amounts and dates for a
 # `Machine`: `resembling`, `_AMOUNTS` and `_EDGES_OF_THE_CALENDAR`. Their values differ from these,
 # so consider both files when you add one.
 _NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]

@@ -17,7 +17,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.source_lines import defined_at, raised_at
+from dengine_sm._base.reporting.source_lines import defined_at, raised_at
 from dengine_sm.conformance._engine.excerpts import Upkeep, calls_about, method_of, noting_upkeep
 from dengine_sm.conformance._engine.long_views import held_views
 from dengine_sm.conformance._engine.writes import (

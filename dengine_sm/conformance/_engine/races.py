@@ -12,7 +12,7 @@ from functools import partial
 from itertools import product
 from typing import Any
 
-from dengine_sm._base.source_lines import defined_at
+from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.conformance._engine.writes import longest_value
 from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.conformance._subject.observers import Meanwhile, has_other_threads, read_beside

@@ -14,7 +14,7 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from dengine_sm._base.platform import open_paths
+from dengine_sm._base.system.platform import open_paths
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.large_states import keys_in

@@ -32,7 +32,7 @@ from tempfile import mkdtemp
 from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
-from dengine_sm._base.frames import module_of
+from dengine_sm._base.concurrency.frames import module_of
 from dengine_sm._base.installation import target_distribution, target_packages
 from dengine_sm.conformance._faults.sqlite_functions import replace_functions
 from dengine_sm.conformance._harness.findings import is_stdlib
@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from dengine_sm.conformance._subject.subject import Subject
 
 _PACKAGE = Path(__file__).parents[2]
-_KIT = str(_PACKAGE / "conformance"), str(_PACKAGE / "application/_hosted/conformance")
+_KIT = str(_PACKAGE / "conformance")
 _ENGINE = StoredEngine.write.__code__.co_filename, ServerStore.write.__code__.co_filename
 """The paths of the library's source files that call storage engines. Nothing is reported as
 nondeterministic while such a file is on the stack, because an engine may use clocks and files.

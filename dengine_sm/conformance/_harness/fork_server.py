@@ -24,7 +24,7 @@ from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 from typing import Any, NoReturn
 
-from dengine_sm._base.platform import open_paths
+from dengine_sm._base.system.platform import open_paths
 from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.own_starts import StartError, own_start, wait_readable
 from dengine_sm.conformance._harness.same_modules import SameModules

@@ -13,7 +13,7 @@ from types import FrameType
 from typing import Any
 from unittest import mock
 
-from dengine_sm._base.frames import module_of
+from dengine_sm._base.concurrency.frames import module_of
 
 _WAITS = 10
 """How often a paused call waits for the other call. The wait is limited, because the other call may

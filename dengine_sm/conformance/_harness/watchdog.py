@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from dengine_sm._base.frames import current_frames, module_of
-from dengine_sm._base.source_lines import running_at
+from dengine_sm._base.concurrency.frames import current_frames, module_of
+from dengine_sm._base.reporting.source_lines import running_at
 from dengine_sm.contract import Entry
 
 TERMINAL = pytest.StashKey[int]()

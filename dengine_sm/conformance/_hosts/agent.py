@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._admin.purge import purge
+from dengine_sm._tools.purge import purge
 from dengine_sm.config import BackupSection, NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._hosts.tripwire import Action, Tripwire, fail

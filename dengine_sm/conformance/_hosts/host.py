@@ -20,7 +20,7 @@ from contextlib import suppress
 from typing import Any
 
 from dengine_sm._base.codec import decode_any, encode
-from dengine_sm._base.forks import uninherited
+from dengine_sm._base.system.forks import uninherited
 from dengine_sm.conformance._harness.findings import HangError, describe_error
 from dengine_sm.conformance._harness.fork_server import ProcessFailedError, fork
 from dengine_sm.conformance._harness.own_starts import own_start

@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 import attrs
 
-from dengine_sm._base.loop_guard import cancel_all
-from dengine_sm._base.retries import Backoff
+from dengine_sm._base.concurrency.loop_guard import cancel_all
+from dengine_sm._base.concurrency.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, expect, require
 from dengine_sm.conformance._harness.history import Note, Step, shortest_failure

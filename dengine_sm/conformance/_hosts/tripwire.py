@@ -22,7 +22,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
-from dengine_sm._base.platform import syncs_each_write
+from dengine_sm._base.system.platform import syncs_each_write
 
 _FALLIBLE = {
     "posix": "open read write pwrite fsync fdatasync link rename replace unlink remove scandir "

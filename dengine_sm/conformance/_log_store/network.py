@@ -14,7 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.concurrency.loop_guard import cancel_all
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._harness.skips import not_tested
 from dengine_sm.conformance._log_store.agent import new_node

@@ -7,7 +7,7 @@ import enum
 import socket
 from contextlib import closing, suppress
 
-from dengine_sm._base.loop_guard import cancel_all
+from dengine_sm._base.concurrency.loop_guard import cancel_all
 
 _HOST = "127.0.0.1"
 

@@ -15,14 +15,14 @@ from urllib.parse import unquote
 
 import attrs
 
-from dengine_sm._base.option_types import fields_of
-from dengine_sm._loader.load import checked_log
 from dengine_sm.config import LogSection, NodeConfig, parse_options
+from dengine_sm.config._option_types import fields_of
 from dengine_sm.errors import ConfigError, ContractViolationError
 from dengine_sm.log.contract import CommitLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import LogStore
 from dengine_sm.plugins import LogBackend, find, installed_spelling, structure_options
+from dengine_sm.plugins._loader.load import checked_log
 
 PLACEHOLDER = "{scratch}"
 _HIDDEN = "***"

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.source_lines import raised_at
-from dengine_sm._loader.structure import check_store
+from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, describe_error, expect, require, shown
 from dengine_sm.conformance._harness.watchdog import Watchdog
@@ -25,6 +24,7 @@ from dengine_sm.errors import ConfigError, DataLossError, DEngineError
 from dengine_sm.log._retry import PAUSE_S
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Identity, LogStore, Place, Record, StoreUnavailableError
+from dengine_sm.plugins._loader.structure import check_store
 from dengine_sm.storage._model import MismatchError
 
 T = TypeVar("T")

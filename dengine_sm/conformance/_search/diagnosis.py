@@ -16,7 +16,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._checks.determinism import expect_log_alone
 from dengine_sm.conformance._checks.snapshot import has_its_checksum

@@ -23,7 +23,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm.conformance._commands.messages import Reference, readings
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._search.edits import Editor

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import attrs
 
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._commands.messages import Message, Reference, converted, values_of
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import attrs
 
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
 from dengine_sm.conformance._harness.findings import Finding, Sides, differ, shown_apart
 from dengine_sm.conformance._harness.fork_server import described

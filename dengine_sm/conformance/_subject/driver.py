@@ -16,11 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm._base.signatures import attribute, offered
-from dengine_sm._base.threads import awaited
-from dengine_sm._loader.source import as_machine_sees
-from dengine_sm._loader.structure import check_can_install
-from dengine_sm._simple.adapter import Adapter
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._subject.calls import ChunkCall
 from dengine_sm.conformance._subject.shapes import (
@@ -42,6 +40,8 @@ from dengine_sm.contract import (
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 from dengine_sm.kv import Range
+from dengine_sm.plugins._loader.source import as_machine_sees
+from dengine_sm.plugins._loader.structure import check_can_install
 
 Result = TypeVar("Result")
 Reads = Mapping[str, Callable[[Any], Any]]

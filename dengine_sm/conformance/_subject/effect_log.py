@@ -13,9 +13,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._evaluation import Evaluator
 from dengine_sm.conformance._subject.driver import Driver
-from dengine_sm.contract import ApplyResult, Entry
+from dengine_sm.contract import ApplyResult, Entry, Evaluator
 from dengine_sm.errors import CorruptionError
 
 

@@ -10,8 +10,8 @@ from functools import cached_property
 from itertools import islice
 from types import ModuleType
 
-from dengine_sm._simple.attributes import attributes_of
-from dengine_sm._simple.boundary import authors_object
+from dengine_sm._adapters.simple.attributes import attributes_of
+from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.conformance._harness.findings import shown_apart
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}

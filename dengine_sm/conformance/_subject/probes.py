@@ -38,7 +38,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._base.frames import module_of
+from dengine_sm._base.concurrency.frames import module_of
 from dengine_sm.conformance._subject.authors_code import AuthorsCode, SourceFile
 from dengine_sm.conformance._subject.writing_code import writing_statements
 

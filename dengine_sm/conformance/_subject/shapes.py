@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from types import CoroutineType
 from typing import Any
 
-from dengine_sm._base.source_lines import defined_at
+from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.contract import Entry, LogId, Outcome
 from dengine_sm.entries import Results
 from dengine_sm.storage._model import MismatchError, brief

@@ -6,8 +6,8 @@ import linecache
 import re
 from collections.abc import Iterable
 
-from dengine_sm._base.source_lines import defined_at
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._subject.subject import engine_of
 from dengine_sm.kv import KeyValueStateMachine

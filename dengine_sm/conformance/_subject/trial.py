@@ -25,8 +25,6 @@ from hypothesis.errors import Flaky
 from hypothesis.strategies import SearchStrategy
 
 from dengine_sm._base.signatures import offered
-from dengine_sm._evaluation import SupportsEvaluation
-from dengine_sm._loader.load import survival_text
 from dengine_sm.conformance._commands.times import GAPS_MS
 from dengine_sm.conformance._commands.variations import varied
 from dengine_sm.conformance._harness.base_trial import BaseTrial
@@ -51,7 +49,7 @@ from dengine_sm.conformance._subject.probes import Probes
 from dengine_sm.conformance._subject.source import clause_of_hang, source_of
 from dengine_sm.conformance._subject.subject import Subject, engine_of
 from dengine_sm.conformance.workload import Workload
-from dengine_sm.contract import SupportsSettings, Survives, destroy_method
+from dengine_sm.contract import SupportsEvaluation, SupportsSettings, Survives, destroy_method
 from dengine_sm.kv import (
     Configure,
     KeyValueStateMachine,
@@ -59,6 +57,7 @@ from dengine_sm.kv import (
     MemoryEngine,
     decode_command,
 )
+from dengine_sm.plugins._loader.load import survival_text
 
 T = TypeVar("T")
 _Run = Callable[[Case], None]

@@ -8,10 +8,10 @@
 from dengine_sm.log._embedded.reader import SyncedEnd, Tail
 from dengine_sm.log._embedded.recovery import check_log, read_sound, recover
 from dengine_sm.log._embedded.segments import (
-    _lost,
     check_version,
     create_log,
     create_segment,
+    data_loss,
     first_id,
     is_unfinished,
     read_segment,

@@ -11,7 +11,7 @@ from io import FileIO
 from pathlib import Path
 from weakref import finalize
 
-from dengine_sm._base.boot_time import boot_time_ns
+from dengine_sm._base.system.boot_time import boot_time_ns
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import DataLossError, StorageLockedError
@@ -21,7 +21,7 @@ from dengine_sm.log._embedded.segments import (
     SYNCED,
     Frame,
     Segment,
-    _lost,
+    data_loss,
     decode_frames,
     frames_in,
     read_header,
@@ -129,7 +129,7 @@ class Tail:
             yield from self._read_to(segment, end_here, after)
 
         if (segment.first_index, segment.end) < (newest, end):
-            raise _lost(segment.path, f"damaged at offset {segment.end}")
+            raise data_loss(segment.path, f"damaged at offset {segment.end}")
         if segment.next_index <= max(self.index, after):
             raise PurgedError(f"the log ends before index {max(self.index, after)}")
 
@@ -174,7 +174,7 @@ class Tail:
                 # A read during a write may return a mix of old and new bytes. So SYNCED counts as
                 # damaged only if two reads in a row return the same invalid content.
                 if bad_content == (bad_content := synced):
-                    raise _lost(Path(self._synced.path), "damaged") from None
+                    raise data_loss(Path(self._synced.path), "damaged") from None
                 time.sleep(_LOOK_S)
         raise PurgedError("the log was replaced")
 

@@ -12,8 +12,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from dengine_sm._base.codec import decode_prefix
-from dengine_sm._base.platform import sync
-from dengine_sm._base.shortage import is_shortage
+from dengine_sm._base.system.platform import sync
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
@@ -22,7 +22,7 @@ from dengine_sm.log._embedded.segments import (
     FRAME,
     HEADER,
     Segment,
-    _lost,
+    data_loss,
     frames_in,
     read_header,
     read_segment,
@@ -72,7 +72,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     """
     paths = segment_paths(directory)
     if not paths:
-        raise _lost(directory, "the commit log is missing")
+        raise data_loss(directory, "the commit log is missing")
 
     segments = [read_header(path) for path in paths]
     first_checked = len(segments)
@@ -93,7 +93,7 @@ def check_log(directory: Path, least_bytes: float = math.inf) -> tuple[list[Segm
     newest = segments[-1]
     synced_segment, synced_end = read_synced(directory / "SYNCED")
     if (synced_segment, synced_end) > (newest.first_index, newest.end):
-        raise _lost(
+        raise data_loss(
             newest.path,
             f"damaged at offset {newest.end}: acknowledged entries from index "
             f"{newest.next_index} on cannot be read",
@@ -122,7 +122,7 @@ def _read_frames(segment: Segment, buffer: bytearray) -> None:
 
 def _check_end(segment: Segment, last: LogId) -> None:
     if segment.last_id != last:
-        raise _lost(
+        raise data_loss(
             segment.path,
             f"damaged at offset {segment.end}: entries {segment.next_index} to {last.index} "
             "cannot be read",
@@ -145,7 +145,7 @@ def _unfinished_bytes(segment: Segment) -> int:
     # had been synced, and so is no unfinished append.
     for candidate in _MAYBE_FRAME.finditer(data, segment.end + 1, segment.end + rest):
         if next(frames_in(data, segment, candidate.start()), None):
-            raise _lost(segment.path, f"damaged at offset {segment.end}, with entries after it")
+            raise data_loss(segment.path, f"damaged at offset {segment.end}, with entries after it")
     return rest
 
 

@@ -41,8 +41,8 @@ import attrs
 from zlib_ng.zlib_ng import crc32
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.platform import sync
-from dengine_sm._base.shortage import matching
+from dengine_sm._base.system.platform import sync
+from dengine_sm._base.system.shortage import matching
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import CorruptionError, DataLossError, StorageFormatError
@@ -389,10 +389,10 @@ def read_header(path: Path) -> Segment:
     with storage_errors(path, "read"), open(path, "rb") as file:
         header = file.read(HEADER.size)
     if len(header) < HEADER.size or crc32(header[:-4]) != int.from_bytes(header[-4:], "big"):
-        raise _lost(path, "the header is damaged")
+        raise data_loss(path, "the header is damaged")
     magic, version, salt, term, first, term_before, *times, _ = HEADER.unpack(header)
     if magic != b"DSLG" or version not in _VERSIONS or path.stem != f"{first:020}":
-        raise _lost(path, f"expected a log file of version 3 to 5 from index {path.stem}")
+        raise data_loss(path, f"expected a log file of version 3 to 5 from index {path.stem}")
     last = LogId(term_before, first - 1)
     return Segment(path, salt, term, first, last, (times[0], times[1]), next_index=first)
 
@@ -405,7 +405,7 @@ def read_synced(path: Path) -> tuple[int, int]:
     try:
         data = path.read_bytes()
     except FileNotFoundError:
-        raise _lost(path, "the file is missing") from None
+        raise data_loss(path, "the file is missing") from None
     return unpack_synced(data, path)
 
 
@@ -414,10 +414,10 @@ def unpack_synced(data: bytes, path: Path) -> tuple[int, int]:
         first_index, end, _ = SYNCED.unpack(data)
         if data == pack_synced(first_index, end):
             return first_index, end
-    raise _lost(path, "damaged")
+    raise data_loss(path, "damaged")
 
 
-def _lost(path: Path, problem: str) -> DataLossError:
+def data_loss(path: Path, problem: str) -> DataLossError:
     return DataLossError(
         f"{path}: {problem}; nothing was changed. 'dengine-sm recover' shows what is left and how "
         "to recover it",

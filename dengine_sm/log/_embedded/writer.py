@@ -17,12 +17,12 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.clock import LogClock
 from dengine_sm._base.codec import encode
-from dengine_sm._base.greenlets import stay_in
-from dengine_sm._base.histogram import Durations
-from dengine_sm._base.platform import sync, sync_data
-from dengine_sm._base.threads import Worker, in_thread
+from dengine_sm._base.concurrency.greenlets import stay_in
+from dengine_sm._base.concurrency.threads import Worker, in_thread
+from dengine_sm._base.reporting.histogram import Durations
+from dengine_sm._base.system.clock import LogClock
+from dengine_sm._base.system.platform import sync, sync_data
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (

@@ -15,11 +15,10 @@ from inspect import isbuiltin
 from itertools import compress, takewhile
 from typing import Any, Protocol
 
-from dengine_sm._base.histogram import Durations
-from dengine_sm._base.loop_guard import require_loop, running_loop
-from dengine_sm._base.overload.shed import LIMIT, Limit
-from dengine_sm._evaluation import Evaluator
-from dengine_sm.contract import ApplyResult
+from dengine_sm._base.concurrency.loop_guard import require_loop, running_loop
+from dengine_sm._base.concurrency.overload.shed import LIMIT, Limit
+from dengine_sm._base.reporting.histogram import Durations
+from dengine_sm.contract import ApplyResult, Evaluator
 from dengine_sm.errors import (
     CommitLogError,
     DEngineError,

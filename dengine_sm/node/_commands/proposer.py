@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TypeVar, cast
 
-from dengine_sm._base.histogram import Durations
-from dengine_sm._base.loop_guard import require_loop, running_loop
+from dengine_sm._base.concurrency.loop_guard import require_loop, running_loop
+from dengine_sm._base.reporting.histogram import Durations
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, DEngineError, NotRunningError, ProposalOutcomeUnknown
 from dengine_sm.log._envelopes import Envelope, envelopes_in

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from dengine_sm._base.loop_guard import settle
+from dengine_sm._base.concurrency.loop_guard import settle
 from dengine_sm.log.contract import SharedCommitLog
 
 _MOST_BARRIERS = 3

@@ -6,9 +6,9 @@ import asyncio
 from contextlib import suppress
 from typing import cast
 
-from dengine_sm._base.loop_guard import settle
+from dengine_sm._adapters.capabilities import Capabilities, SupportsReadSets
+from dengine_sm._base.concurrency.loop_guard import settle
 from dengine_sm._base.watched_rows import ReadSet, WatchedRows, can_wait_for
-from dengine_sm._capabilities import Capabilities, SupportsReadSets
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import DEngineError
 from dengine_sm.node._commands.progress import Progress

@@ -10,8 +10,8 @@ import logging
 import os
 from contextlib import suppress
 
-from dengine_sm._base.shortage import is_shortage
-from dengine_sm._base.threads import in_thread
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm.errors import SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore, describe

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import attrs
 
-from dengine_sm._base.ticks import until_tick
+from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._abilities import ClusterLog

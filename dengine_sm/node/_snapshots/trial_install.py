@@ -16,24 +16,24 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
-from dengine_sm._base.shortage import is_shortage, raise_if_shortage
-from dengine_sm._base.source_lines import defined_at
-from dengine_sm._base.threads import in_thread
-from dengine_sm._capabilities import is_reproducible, length_of
-from dengine_sm._loader.source import (
+from dengine_sm._adapters.capabilities import is_reproducible, length_of
+from dengine_sm._adapters.simple.adapter import Adapter, loads_verified_copy
+from dengine_sm._adapters.simple.boundary import authors_object
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.reporting.source_lines import defined_at
+from dengine_sm._base.system.shortage import is_shortage, raise_if_shortage
+from dengine_sm.contract import LogId, StateMachine
+from dengine_sm.errors import CorruptionError, SnapshotError
+from dengine_sm.files import is_full_disk, make_directory
+from dengine_sm.node._state.machine_manager import OVERWRITTEN, MachineManager
+from dengine_sm.node._state.watches import losses_of, watch_empty
+from dengine_sm.plugins._loader.source import (
     MachineSource,
     format_of,
     formats_of,
     install_into,
     snapshot_into,
 )
-from dengine_sm._simple.adapter import Adapter, loads_verified_copy
-from dengine_sm._simple.boundary import authors_object
-from dengine_sm.contract import LogId, StateMachine
-from dengine_sm.errors import CorruptionError, SnapshotError
-from dengine_sm.files import is_full_disk, make_directory
-from dengine_sm.node._state.machine_manager import OVERWRITTEN, MachineManager
-from dengine_sm.node._state.watches import losses_of, watch_empty
 from dengine_sm.snapshots import PublishedSnapshot
 
 _SPARE_BYTES = 32 << 20

@@ -9,10 +9,10 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from dengine_sm._locations.log_urls import CACHE_NAME
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock, remove_directory, storage_errors
 from dengine_sm.node._state.data_directory import DIVERGED, LAST_COPY, DataDirectory
+from dengine_sm.plugins._locations.log_urls import CACHE_NAME
 
 _UNUSED_DAYS = 7
 

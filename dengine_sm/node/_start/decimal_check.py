@@ -10,9 +10,9 @@ import decimal
 from contextlib import suppress
 from contextvars import copy_context
 
-from dengine_sm._base.log_once import warn_once
-from dengine_sm._base.service_decimals import service_context
-from dengine_sm._simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._base.concurrency.service_decimals import service_context
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.errors import DEngineError
 
 _SETTINGS = "prec", "rounding", "Emin", "Emax", "capitals", "clamp"

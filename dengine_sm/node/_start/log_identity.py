@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dengine_sm._base.threads import in_thread
-from dengine_sm._locations.log_urls import is_cache
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.config import NodeConfig
 from dengine_sm.errors import CommitLogError, ConfigError, DataLossError
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.log._local_metadata import LocalMetadata
 from dengine_sm.node._start.cache_expiry import delete_unused, set_aside
 from dengine_sm.node._state.data_directory import DataDirectory
+from dengine_sm.plugins._locations.log_urls import is_cache
 
 
 class LogNotCreatedError(CommitLogError):

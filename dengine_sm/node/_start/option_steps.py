@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm._base.option_names import NotedOptions
-from dengine_sm._base.threads import in_thread
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._state.noted_options import (
     is_custom,

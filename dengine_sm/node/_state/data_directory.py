@@ -5,14 +5,14 @@ The directory has these files and folders:
 LOCK           held while a node runs
 CLUSTER_ID     identifies the store, unless its log is shared
 STATE          which state is in use, and how it was left
-MOVED          keeps nodes out; see `_admin/move.py`
+MOVED          keeps nodes out; see `_tools/move.py`
 RESTORING/     exists until `[backup] auto_restore` has filled the directory; has its downloads
 STATES         the state directories that a node created; it deletes no others
-.backup        the target of the continuous backup; see `_backup/ownership.py`
+.backup        the target of the continuous backup; see `node/_backup/ownership.py`
 .answer-checksums  for a custom machine; see `_versions/replayed_answers.py`
 .state-checksums   likewise, on a shared log; see `_versions/state_answers.py`
 .options       which options of a plugin were set; see `noted_options.py`
-.earlier-options   which were set before; see `_backup/earlier_options.py`
+.earlier-options   which were set before; see `node/_backup/earlier_options.py`
 .last-copy     keeps a cache from expiring; see `_start/cache_expiry.py`
 .connect/      has the retention; see `log/_stored_retention.py`
 state-<n>/     private to the state machine
@@ -56,18 +56,17 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._backup import earlier_options
-from dengine_sm._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._base.platform import boot_id as _boot_id
-from dengine_sm._base.shortage import is_shortage, matching, suppress_unless_shortage
-from dengine_sm._identity import IDENTITY_FILE as _STATE_ID
-from dengine_sm._identity import identity_of, is_copy
+from dengine_sm._base.system.platform import boot_id as _boot_id
+from dengine_sm._base.system.shortage import is_shortage, matching, suppress_unless_shortage
 from dengine_sm.contract import LogId, Survives
 from dengine_sm.errors import DataLossError, StateDivergenceError, StorageError, StorageFormatError
+from dengine_sm.files import IDENTITY_FILE as _STATE_ID
 from dengine_sm.files import (
     DirectoryLock,
+    identity_of,
     is_clutter,
+    is_copy,
     make_directory,
     read_file,
     remove_directory,
@@ -77,6 +76,8 @@ from dengine_sm.files import (
 )
 from dengine_sm.log import _stored_retention
 from dengine_sm.log._embedded import is_unfinished, segment_paths
+from dengine_sm.node._backup import earlier_options
+from dengine_sm.node._backup.ownership import NOTE_FILE, restore_command
 from dengine_sm.node._state.reuse import Files, why_not_kept, why_untrusted
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 from dengine_sm.node._versions.state_answers import STATE_ANSWERS

@@ -8,11 +8,11 @@ from traceback import walk_tb
 
 import attrs
 
-from dengine_sm._base.short_traceback import one_line
-from dengine_sm._base.shortage import lack_of_memory
+from dengine_sm._adapters.simple.boundary import entry_that_raised
+from dengine_sm._base.reporting.short_traceback import one_line
+from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm._base.signatures import class_of
-from dengine_sm._base.source_lines import raised_at
-from dengine_sm._simple.boundary import entry_that_raised
+from dengine_sm._base.system.shortage import lack_of_memory
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError

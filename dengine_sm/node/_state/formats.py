@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from dengine_sm._base.shortage import is_shortage, matching, suppress_unless_shortage
+from dengine_sm._base.system.shortage import is_shortage, matching, suppress_unless_shortage
 from dengine_sm.contract import LogId
 from dengine_sm.errors import DataLossError, SnapshotError, SnapshotFormatError, StorageError
 from dengine_sm.files import read_file, storage_errors

@@ -17,17 +17,22 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.scratch import scratch_directory
-from dengine_sm._base.source_lines import defined_at
-from dengine_sm._base.threads import in_thread
-from dengine_sm._capabilities import length_of
-from dengine_sm._loader.source import as_machine_sees, format_of, install_into, snapshot_into
-from dengine_sm._traits import traits_of
+from dengine_sm._adapters.capabilities import length_of
+from dengine_sm._adapters.traits import traits_of
+from dengine_sm._base.concurrency.threads import in_thread
+from dengine_sm._base.reporting.source_lines import defined_at
+from dengine_sm._base.system.scratch import scratch_directory
 from dengine_sm.contract import Entry, StateMachine
 from dengine_sm.errors import SnapshotError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import unescape
 from dengine_sm.log.contract import CommitLog, Committed
+from dengine_sm.plugins._loader.source import (
+    as_machine_sees,
+    format_of,
+    install_into,
+    snapshot_into,
+)
 from dengine_sm.snapshots import PublishedSnapshot
 from dengine_sm.snapshots._checksums import METADATA
 

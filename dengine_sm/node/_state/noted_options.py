@@ -21,17 +21,17 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._backup.earlier_options import Period, add_period
+from dengine_sm._adapters.traits import traits_of
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.option_names import NotedOptions, options_from
-from dengine_sm._base.shortage import suppress_unless_shortage
-from dengine_sm._loader.load import DEFAULT_STORAGE, ON
-from dengine_sm._loader.options import SetOptions
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._traits import traits_of
+from dengine_sm._base.system.shortage import suppress_unless_shortage
 from dengine_sm.errors import ConfigError, StorageError
 from dengine_sm.files import read_file, storage_errors, sync_path, write_file
+from dengine_sm.node._backup.earlier_options import Period, add_period
 from dengine_sm.node._state.data_directory import OPTIONS, stored_by
+from dengine_sm.plugins._loader.load import DEFAULT_STORAGE, ON
+from dengine_sm.plugins._loader.options import SetOptions
+from dengine_sm.plugins._loader.source import MachineSource
 
 _TO_GIVE = (
     "Set it under [state_machine.options], and give that configuration file as --target, or to "

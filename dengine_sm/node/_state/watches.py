@@ -1,9 +1,9 @@
 """Watches the attributes of a custom machine, so that a trial install notices a lost one.
 
-`_simple/losses.py` has the rule. The `Runner` of a four-method machine keeps its own watch, and
-this module keeps one for a machine with the whole contract, if its state is in memory. A machine
-whose state survives a restart has no watch: its attributes are buffers and handles as often as
-state, and it usually starts with stored data, so that its empty state is unknown.
+`_adapters/simple/losses.py` has the rule. The `Runner` of a four-method machine keeps its own
+watch, and this module keeps one for a machine with the whole contract, if its state is in memory. A
+machine whose state survives a restart has no watch: its attributes are buffers and handles as often
+as state, and it usually starts with stored data, so that its empty state is unknown.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ import weakref
 from contextlib import suppress
 from functools import partial
 
-from dengine_sm._base.threads import in_thread
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._simple.adapter import Adapter
-from dengine_sm._simple.losses import WATCHES, Watch
-from dengine_sm._traits import traits_of
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._adapters.simple.losses import WATCHES, Watch
+from dengine_sm._adapters.traits import traits_of
+from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.contract import LogId, StateMachine, Survives
+from dengine_sm.plugins._loader.source import MachineSource
 
 
 async def watch_empty(source: MachineSource, machine: StateMachine) -> None:

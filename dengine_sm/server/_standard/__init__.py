@@ -10,8 +10,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 from google.protobuf.message_factory import GetMessageClass
 
-from dengine_sm.api import read_descriptors
-from dengine_sm.rpc import Call, Handler, RpcError, Status, StreamHandler
+from dengine_sm._rpc import Call, Handler, RpcError, Status, StreamHandler
+from dengine_sm._rpc.api import read_descriptors
 
 _WATCH_S = 1.0
 

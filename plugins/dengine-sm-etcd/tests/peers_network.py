@@ -11,8 +11,8 @@ from dengine_sm_etcd._peers.directory import Directory, is_locked
 from dengine_sm_etcd._peers.sockets import backlogs
 
 from benchmarks.peers_network_hosts import Hosts, until
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import RpcError
+from dengine_sm._rpc import RpcError
+from dengine_sm._rpc.etcd import pb
 
 VOTES = "its member votes"
 NO_MAJORITY = "waits for a majority"

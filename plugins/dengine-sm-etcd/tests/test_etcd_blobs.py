@@ -283,7 +283,7 @@ async def test_the_size_of_an_archive_is_known_from_a_few_chunks(store, sizes):
 
 
 async def test_long_transfers_log_their_progress(member, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
+    monkeypatch.setattr("dengine_sm._base.reporting.progress._INTERVAL_S", 0)
     caplog.set_level(logging.INFO, "dengine_sm.log")
 
     async with member.node(tmp_path) as node:

@@ -16,13 +16,13 @@ from etcd_machinery import ask, members, one_member, skip_without_etcd, until
 from support.cli import cli_async
 
 from dengine_sm import NodeBuilder
-from dengine_sm._admin.purge import purge
+from dengine_sm._rpc import RpcError, Status
+from dengine_sm._rpc.etcd import pb
+from dengine_sm._tools.purge import purge
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import CommitLogError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Delete, Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
-from dengine_sm.rpc import RpcError, Status
 from dengine_sm.server import NodeServer
 
 MANY_SNAPSHOTS = FEW_SNAPSHOTS + 1

@@ -14,8 +14,8 @@ from etcd_machinery import fill, one_member, read_to
 from support.polling import until_async
 from support.several_addresses import SILENT, SOUND, dropping_packets, name_for, sockets_to
 
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.errors import CommitLogError, DataLossError
-from dengine_sm.etcd.messages import pb
 
 LAST_ID = 2**31 - 1
 

@@ -12,7 +12,7 @@ from etcd_machinery import ask, one_member
 from support.polling import until_async
 
 from dengine_sm import NodeBuilder
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.log import _membership
 from dengine_sm.log._records import pack_commands, unpack_commands
 from dengine_sm.log.store import Member, Place

@@ -14,7 +14,7 @@ from etcd_machinery import ask, fill, one_member, read_to, shorten_searches, unt
 from support.polling import until_async
 
 from dengine_sm import CommitLogError, DataLossError, Machine, command, connect
-from dengine_sm.etcd.messages import pb
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.log.store import Member, Place, StoreUnavailableError
 
 pytestmark = pytest.mark.slow

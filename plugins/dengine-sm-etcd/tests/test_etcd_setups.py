@@ -13,7 +13,7 @@ from etcd_machinery import members, shorten_searches
 from support.cli import cli
 
 from dengine_sm import CommitLogError, ConfigError
-from dengine_sm.etcd.messages import pb
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
 

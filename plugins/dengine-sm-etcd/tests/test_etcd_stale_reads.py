@@ -6,7 +6,7 @@ import pytest
 from dengine_sm_etcd._releases import has_fresh_reads
 from etcd_machinery import ask, fill, one_member
 
-from dengine_sm.etcd.messages import pb
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.log.store import Member, Place, StoreUnavailableError
 
 OLD, FIXED = "3.5.27", "3.5.28"

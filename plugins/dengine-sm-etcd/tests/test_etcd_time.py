@@ -8,7 +8,7 @@ import time
 import pytest
 from etcd_machinery import ask
 
-from dengine_sm._base.clock import LogClock, ManualClock, SystemClock
+from dengine_sm._base.system.clock import LogClock, ManualClock, SystemClock
 from dengine_sm.log._records import Position, RecordDecoder, pack_commands
 from dengine_sm.log.store import Place, StoreUnavailableError
 

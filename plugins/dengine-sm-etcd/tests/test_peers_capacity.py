@@ -20,8 +20,8 @@ from support.polling import until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.config import LogSection
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import Member, Place
 from dengine_sm.plugin_support import log_options

@@ -19,8 +19,8 @@ from etcd_machinery import members
 from peers_shop import cluster_of, selling
 from support.polling import until_async
 
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import Channel, RpcError
+from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc.etcd import pb
 
 MIB = 1 << 20
 MOSTLY_FREE = FileView(

@@ -12,7 +12,7 @@ from peers_shop import cluster_of, record_of, sell, selling
 from support.cli import cli
 from support.polling import until
 
-from dengine_sm.etcd.messages import pb
+from dengine_sm._rpc.etcd import pb
 
 
 def count_of(peers, number, known_to):

@@ -20,11 +20,11 @@ from support.peers import CLI, local_peers
 from support.polling import until, until_async
 
 from dengine_sm import NodeBuilder, NodeConfig, connect
+from dengine_sm._rpc import RpcError
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.config import LogSection
 from dengine_sm.errors import DEngineError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.rpc import RpcError
 
 pytestmark = pytest.mark.slow
 

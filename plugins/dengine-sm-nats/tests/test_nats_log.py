@@ -31,8 +31,9 @@ from support.cli import cli_async
 from support.effort import EFFORT
 from support.polling import until_async, until_result
 
-from dengine_sm._base.clock import LogClock, ManualClock
-from dengine_sm.api.cluster_pb2 import ClusterMembership
+from dengine_sm._base.system.clock import LogClock, ManualClock
+from dengine_sm._rpc import Channel
+from dengine_sm._rpc.api.cluster_pb2 import ClusterMembership
 from dengine_sm.config import LogSection, NodeConfig, NodeSection, SnapshotSection, config_to_toml
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import (
@@ -51,7 +52,6 @@ from dengine_sm.kv import (
 )
 from dengine_sm.log._records import pack_commands
 from dengine_sm.node import Node, NodeBuilder
-from dengine_sm.rpc import Channel
 from dengine_sm.server import NodeServer
 
 

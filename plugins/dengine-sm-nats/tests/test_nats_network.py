@@ -17,7 +17,7 @@ from support.polling import until_async
 from support.several_addresses import SILENT, SOUND, dropping_packets, name_for, sockets_to
 from support.slow_lookups import SlowName
 
-from dengine_sm._base import lookups
+from dengine_sm._base.system import lookups
 from dengine_sm.conformance._log_store.proxy import Direction, Proxy
 
 

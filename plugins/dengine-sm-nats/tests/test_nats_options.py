@@ -2,7 +2,7 @@
 
 from dengine_sm_nats.options import NatsLogOptions
 
-from dengine_sm._base.structuring import structure
+from dengine_sm.config._structuring import structure
 
 
 def test_addresses_may_be_one_string_and_numbers_have_units() -> None:

@@ -20,8 +20,8 @@ from nats.js import JetStreamContext
 from nats.js.errors import NoStreamResponseError
 from nats_machinery import Servers, jetstream
 
-from dengine_sm._base.clock import ManualClock
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.cli._cluster import cluster
 from dengine_sm.config import config_to_toml
 from dengine_sm.errors import CommitLogError, DEngineError, SnapshotError

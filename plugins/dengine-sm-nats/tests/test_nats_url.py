@@ -14,7 +14,7 @@ from dengine_sm_nats.options import NatsLogOptions
 from nats_machinery import Servers
 
 from dengine_sm import CommitLogError, ConfigError, Machine, command, connect
-from dengine_sm._base.structuring import structure
+from dengine_sm.config._structuring import structure
 
 ONE = ["nats://a:4222"]
 

@@ -69,7 +69,9 @@ def addresses(monkeypatch):
         return [info for one in hosts for info in resolve(one, *rest, **options)]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr("dengine_sm._base.lookups._latest", {})  # without an earlier test's answer
+    monkeypatch.setattr(
+        "dengine_sm._base.system.lookups._latest", {}
+    )  # without an earlier test's answer
     return found
 
 

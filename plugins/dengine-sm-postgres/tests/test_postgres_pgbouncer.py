@@ -16,7 +16,7 @@ import pytest
 from dengine_sm_postgres import _primary
 from postgres_machinery import AWKWARD_SETTINGS, levels_of_commits, opened, until, write_together
 
-from dengine_sm._base.platform import signal_at_parent_death
+from dengine_sm._base.system.platform import signal_at_parent_death
 from dengine_sm.errors import CommitLogError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import StoreUnavailableError

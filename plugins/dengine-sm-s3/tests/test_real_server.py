@@ -6,10 +6,10 @@ import pytest
 from dengine_sm_s3 import ObjectStoreTarget
 from support.minio import run_minio
 
-from dengine_sm._backup.protocols import RealClock
-from dengine_sm._backup.retries import RetryingTarget
 from dengine_sm.backup import ObjectExistsError, ObjectMissingError, TargetUnavailableError
 from dengine_sm.conformance import BackupTargetTests
+from dengine_sm.node._backup.protocols import RealClock
+from dengine_sm.node._backup.retries import RetryingTarget
 
 pytestmark = pytest.mark.slow
 

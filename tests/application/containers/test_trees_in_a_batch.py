@@ -16,9 +16,9 @@ from dengine_sm import CorruptionError, connect
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._containers.layout import field_key
 from dengine_sm.application._containers.table import page_prefixes
-from dengine_sm.application._hosted.conformance.history import changes, record
 from dengine_sm.application._model.scope import OwnRows
 from dengine_sm.application._runtime import calls, executor
+from dengine_sm.conformance._application.history import changes, record
 from dengine_sm.storage._overlay import Overlay
 
 

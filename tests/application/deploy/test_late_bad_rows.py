@@ -9,7 +9,7 @@ from support.migrations import ADD_BAD, FILL, MOVE, NEW, OLD, edited, rows_of
 from support.polling import until
 
 from dengine_sm import DeployPending, Rejected, connect
-from dengine_sm.application._hosted.connect import connection
+from dengine_sm._connect.application import connection
 from dengine_sm.application._inspect import browse
 from dengine_sm.application._model.scope import BareScope
 from dengine_sm.application.failures import ConversionFailed

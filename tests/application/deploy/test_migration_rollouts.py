@@ -235,7 +235,7 @@ async def test_calls_wait_for_a_host_of_0_14(tmp_path, host, log):
 
 @pytest.mark.parametrize("is_cluster", [False, True])
 def test_the_status_and_the_log_show_the_progress(tmp_path, host, monkeypatch, caplog, is_cluster):
-    monkeypatch.setattr("dengine_sm._base.progress._INTERVAL_S", 0)
+    monkeypatch.setattr("dengine_sm._base.reporting.progress._INTERVAL_S", 0)
     caplog.set_level("INFO", "dengine_sm.application")
     monkeypatch.setattr(commit, "SHOW_S", 0.05)
     monkeypatch.setattr(row_check, "SHOW_S", 0.05)

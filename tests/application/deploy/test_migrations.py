@@ -25,10 +25,10 @@ from support.nodes import ENGINES
 from support.variants import usually
 
 from dengine_sm import ManualClock, NodeBuilder, connect, sandbox
-from dengine_sm.application._hosted.conformance.rerun import Rerun
 from dengine_sm.application._runtime import maintenance
 from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.config import NodeConfig, NodeSection
+from dengine_sm.conformance._application.rerun import Rerun
 
 MARK = '@migration("customers.street", fills="addresses")'
 WHOLE = MARK, '@migration("streets", fills=[])'

@@ -12,7 +12,7 @@ from support.polling import until_async
 from support.virtual_time import VirtualStore
 
 from dengine_sm import DEngineError, DeployPending, NotRunningError, UniqueViolation
-from dengine_sm._base.log_once import warn_once
+from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._connect.election.fingerprint import GivesWay, fingerprint_of
 from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState

@@ -30,7 +30,7 @@ from releases.data import samples
 from support.effort import EFFORT
 
 from dengine_sm import Page
-from dengine_sm._base.json_text import HTTP, dumps, loads
+from dengine_sm._base.text.json_text import HTTP, dumps, loads
 from dengine_sm.application._json.exclusions import with_numbers
 from dengine_sm.application._json.reading import from_sent_json, from_text
 from dengine_sm.application._types import records

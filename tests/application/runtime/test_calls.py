@@ -29,7 +29,7 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm.api import node_pb2 as node_pb
+from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm.application import Application, result_of
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import length_in

@@ -27,7 +27,7 @@ from dengine_sm import (
     command,
     query,
 )
-from dengine_sm._admin.restore import restore
+from dengine_sm._tools.restore import restore
 from dengine_sm.application import Application
 from dengine_sm.contract import LogId
 from dengine_sm.errors import (

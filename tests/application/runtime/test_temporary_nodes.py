@@ -8,7 +8,7 @@ from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
 from dengine_sm import CodeNotDeployed, ManualClock, NotRunningError
-from dengine_sm._admin import purge
+from dengine_sm._tools import purge
 from dengine_sm.application._containers.layout import NODES, SCHEDULES, SCHEMA
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]

@@ -13,7 +13,7 @@ from support.shared_nodes import Cluster
 from support.virtual_time import VirtualStore
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown
-from dengine_sm._base.job_crashes import JOB_CRASHES, JobCrashes
+from dengine_sm._base.concurrency.job_crashes import JOB_CRASHES, JobCrashes
 from dengine_sm.application._runtime import write_lease
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

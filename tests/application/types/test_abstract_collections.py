@@ -15,10 +15,10 @@ from support.applications import node_of, program, rows_of
 from support.polling import until_async
 
 from dengine_sm import Machine, Secret, after_commit, command, query, task
-from dengine_sm.application._hosted.conformance.arguments import parts_of
 from dengine_sm.application._types.values import call_codec, type_of
 from dengine_sm.application.text import from_json, json_of, json_schema
 from dengine_sm.client import Client
+from dengine_sm.conformance._application.arguments import parts_of
 from dengine_sm.server import NodeServer
 
 LISTS = [[1, 2], (1, 2), range(1, 3), deque([1, 2])]

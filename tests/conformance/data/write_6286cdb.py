@@ -8,8 +8,8 @@ import tempfile
 from pathlib import Path
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, command
-from dengine_sm.application._hosted.conformance.history import record
 from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.conformance._application.history import record
 
 
 class Shop(Machine):

@@ -13,8 +13,8 @@ from connect.variants import finished
 
 from dengine_sm import BatchError, CodeNotDeployed, Machine, Rejected, command, connect, query
 from dengine_sm._base.codec import encode
-from dengine_sm.application._hosted.server.pages import _rejection
 from dengine_sm.application.failures import error_of
+from dengine_sm.server._application.pages import _rejection
 
 GONE = "no command 'add' of version 1: 1 is in force"
 

@@ -12,12 +12,12 @@ from support.sums import Hundreds, Sum
 
 from dengine_sm import Machine, NodeBuilder, QueryError, Rejected, command, query
 from dengine_sm._base.codec import decode, encode
+from dengine_sm._connect.application import call_server, query_thread
+from dengine_sm._connect.application.call_server import CallServer
+from dengine_sm._connect.application.sender import MachineSender
 from dengine_sm._connect.calls.command_socket import QUERY_BIT, SIZE, Answer
 from dengine_sm._connect.custom import call_server as custom_call_server
 from dengine_sm._connect.custom.call_server import CustomServer
-from dengine_sm.application._hosted.connect import call_server, query_thread
-from dengine_sm.application._hosted.connect.call_server import CallServer
-from dengine_sm.application._hosted.connect.sender import MachineSender
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._commands.session_request import request_for
 from dengine_sm.node._internal import core_of

@@ -17,10 +17,10 @@ from support.polling import until
 from support.sums import Sum
 
 from dengine_sm import connect
-from dengine_sm._base import selector
-from dengine_sm._base.loop_thread import loop_for_user, run_in_new_loop
+from dengine_sm._adapters.simple import thread
+from dengine_sm._base.concurrency import selector
+from dengine_sm._base.concurrency.loop_thread import loop_for_user, run_in_new_loop
 from dengine_sm._connect.calls import command_socket
-from dengine_sm._simple import thread
 from dengine_sm.log._embedded import writer
 from dengine_sm.node._internal import core_of
 

@@ -17,7 +17,7 @@ from support.urls import url as url
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm._connect.calls import command_socket, sender
 from dengine_sm._connect.calls.command_socket import CommandClient
-from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
+from dengine_sm._rpc.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import Client, _client
 from dengine_sm.client._client import call_service
 from dengine_sm.errors import ProposalOutcomeUnknown, ResultLostError
@@ -271,7 +271,7 @@ def test_a_lost_answer_that_a_purge_has_erased_is_no_reason_to_repeat(
 
 @pytest.mark.slow
 def test_a_lost_answer_without_a_node_ends_as_unknown(new_worker, monkeypatch):
-    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 30)
+    monkeypatch.setattr("dengine_sm._base.concurrency.loop_thread._GRACE_S", 30)
     primary, client = new_worker().serve(), new_worker(timeout_s=0.2)
     until(lambda: succeeds(client))
     after_next_send(monkeypatch, primary.close)
@@ -390,7 +390,7 @@ def test_a_call_that_ends_in_the_queue_is_never_sent(workers, place):
 
 @in_both_places
 def test_a_slow_command_times_out_with_an_unknown_outcome(new_worker, monkeypatch, place):
-    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
+    monkeypatch.setattr("dengine_sm._base.concurrency.loop_thread._GRACE_S", 0)
     if place:
         new_worker().serve()
     worker = new_worker(timeout_s=0.1)

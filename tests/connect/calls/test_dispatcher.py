@@ -13,7 +13,7 @@ from connect.calls.scripted_dispatcher import node as node
 from support.polling import until
 
 from dengine_sm import ClientError
-from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
+from dengine_sm._base.concurrency.unawaited import TASK_CALLS, TaskCalls
 from dengine_sm._connect.calls import command_queue, unreachable_log
 from dengine_sm._connect.calls import dispatcher as dispatcher_module
 from dengine_sm._connect.calls.command_socket import SocketPool

@@ -10,7 +10,7 @@ from support.site import site
 
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm._connect.calls.command_socket import CommandClient
-from dengine_sm.api.node_pb2 import PurgeRequest, PurgeResponse
+from dengine_sm._rpc.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.client._client import call_service
 from dengine_sm.errors import ProposalOutcomeUnknown

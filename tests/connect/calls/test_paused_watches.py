@@ -14,11 +14,11 @@ from support.urls import url as url
 from support.variants import usually
 
 from dengine_sm import ClientError, CommitLogError, DEngineError, NodeConfig, connect, connect_async
+from dengine_sm._connect.application.primary_link import PrimaryLink
 from dengine_sm._connect.calls import router
 from dengine_sm._connect.custom.dispatcher import CustomDispatcher
 from dengine_sm._connect.custom_connection import _Watch
 from dengine_sm._connect.primary.node_runner import NodeRunner
-from dengine_sm.application._hosted.connect.primary_link import PrimaryLink
 from dengine_sm.config import LogSection, NodeSection, ServerSection
 
 # ruff: noqa: F811 - the fixture

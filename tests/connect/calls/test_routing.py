@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from dengine_sm._connect.application.call import MachineCall
+from dengine_sm._connect.application.sender import MachineSender
 from dengine_sm._connect.calls import sender as sender_module
 from dengine_sm._connect.custom.sender import CustomSender
-from dengine_sm.application._hosted.connect.call import MachineCall
-from dengine_sm.application._hosted.connect.sender import MachineSender
 from dengine_sm.client import Client
 
 NODE = SimpleNamespace(machine_class=SimpleNamespace(version=1))

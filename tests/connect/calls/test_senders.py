@@ -11,14 +11,14 @@ from support.polling import until_async
 
 from dengine_sm import ApplyResult, ClientError, DEngineError, Outcome
 from dengine_sm._base.codec import decode
+from dengine_sm._connect.application import sender as sender_module
+from dengine_sm._connect.application.sender import MachineSender, Pending
 from dengine_sm._connect.calls import grpc_calls
 from dengine_sm._connect.calls.command_socket import CommandServer
-from dengine_sm.application._hosted.connect import sender as sender_module
-from dengine_sm.application._hosted.connect.sender import MachineSender, Pending
+from dengine_sm._rpc import _unix
 from dengine_sm.client import Client
 from dengine_sm.errors import ProposalOutcomeUnknown
 from dengine_sm.node._session import NOT_OPENED
-from dengine_sm.rpc import _unix
 
 
 @pytest.fixture

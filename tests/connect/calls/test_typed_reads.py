@@ -23,8 +23,8 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._base.codec import encode
-from dengine_sm.application._hosted.connect import connection as connection_module
-from dengine_sm.application._hosted.connect.router import MachineRouter
+from dengine_sm._connect.application import connection as connection_module
+from dengine_sm._connect.application.router import MachineRouter
 from dengine_sm.application.failures import SchemaError, _MigrationPending
 
 ERRORS = []

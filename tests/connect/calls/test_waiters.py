@@ -5,7 +5,7 @@ from queue import SimpleQueue
 
 from support.polling import skip_time
 
-from dengine_sm._base.waiters import Deadlines, tell
+from dengine_sm._base.concurrency.waiters import Deadlines, tell
 
 
 async def turns():

@@ -67,7 +67,7 @@ def queue_of(connection):
 @pytest.mark.every_python
 @pytest.mark.parametrize("caller", [0, 1], ids=["primary", "standby"])
 def test_a_blocking_query_times_out(data, gated, served, monkeypatch, caller):
-    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 0)
+    monkeypatch.setattr("dengine_sm._base.concurrency.loop_thread._GRACE_S", 0)
     one = [served(gated, data, timeout_s=0.1) for _ in range(2)][caller]
 
     def succeeds():

@@ -242,7 +242,7 @@ def test_an_old_caller_catches_the_rejections_of_a_new_primary_worker(tmp_path, 
     new, old = till(*edits), till()
     monkeypatch.setattr(old.Declined, "__module__", new.__name__)
     # In another process, the caller would not know the primary worker's classes.
-    monkeypatch.setattr("dengine_sm._rejected.REJECTIONS", rejections := {})
+    monkeypatch.setattr("dengine_sm._adapters.rejected.REJECTIONS", rejections := {})
     monkeypatch.setattr("dengine_sm.application.failures.REJECTIONS", rejections)
     monkeypatch.setattr(Rejected, "kinds", {})
 

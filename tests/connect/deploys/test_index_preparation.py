@@ -22,9 +22,9 @@ from support.urls import url
 from support.variants import usually
 
 from dengine_sm import ClientError, UniqueViolation, connect
+from dengine_sm._connect.application.preparation import Preparation
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.application import SchemaError
-from dengine_sm.application._hosted.connect.preparation import Preparation
 from dengine_sm.application._runtime import dry_run
 from dengine_sm.node._state import machine_manager as _machine_manager
 

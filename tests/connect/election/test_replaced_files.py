@@ -12,8 +12,8 @@ from support.polling import until
 from support.programs import Programs
 from support.variants import usually
 
+from dengine_sm._adapters import loaded_code
 from dengine_sm._base import import_hook, module_digests
-from dengine_sm._connect.election import loaded_code
 
 MACHINE = """
 from dengine_sm import Machine, command

@@ -193,7 +193,7 @@ def test_a_client_neither_runs_the_node_nor_holds_up_a_deploy(tmp_path):
 
 def test_a_client_says_that_no_service_runs(tmp_path, monkeypatch):
     # After the grace period, the caller would give up without the background thread's reason.
-    monkeypatch.setattr("dengine_sm._base.loop_thread._GRACE_S", 120)
+    monkeypatch.setattr("dengine_sm._base.concurrency.loop_thread._GRACE_S", 120)
     client = connect(jobs().Jobs, tmp_path / "data", timeout_s=0.3)
 
     with pytest.raises(ClientError, match=r"within 0\.3 s: no service runs on") as raised:

@@ -9,7 +9,7 @@ from support.polling import until_async
 from support.urls import url as url
 
 from dengine_sm import ClientError, Machine, Table, command, connect_async, query
-from dengine_sm.application._hosted.connect.connection import _Watch
+from dengine_sm._connect.application.connection import _Watch
 
 
 class Pages(Machine):

@@ -99,9 +99,7 @@ def test_a_query_has_its_callers_context_and_raises_what_a_server_would(tmp_path
 
 
 def test_a_large_state_is_left_to_the_primary_worker(tmp_path, monkeypatch):
-    monkeypatch.setattr(
-        "dengine_sm.application._hosted.connect.local_reads.READ_CACHE_BYTES", 100_000
-    )
+    monkeypatch.setattr("dengine_sm._connect.application.local_reads.READ_CACHE_BYTES", 100_000)
     with connect(SITE, tmp_path).serve() as primary, connect(SITE, tmp_path).serve() as other:
         totals = other.watch(SITE.show, "len(self.queue)")
         assert is_local(other) and next(totals) == "0"

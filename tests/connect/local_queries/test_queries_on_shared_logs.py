@@ -26,10 +26,10 @@ from dengine_sm import (
     connect_async,
     query,
 )
-from dengine_sm._admin.purge import purge
+from dengine_sm._connect.application import feed, local_reads, log_follower, primary_link
+from dengine_sm._connect.application.primary_link import PrimaryLink
 from dengine_sm._connect.calls import command_socket
-from dengine_sm.application._hosted.connect import feed, local_reads, log_follower, primary_link
-from dengine_sm.application._hosted.connect.primary_link import PrimaryLink
+from dengine_sm._tools.purge import purge
 from dengine_sm.config import LogSection, NodeSection, ServerSection, StateMachineSection
 from dengine_sm.log._retry import RetryPolicy
 from dengine_sm.log.shared import SharedLog

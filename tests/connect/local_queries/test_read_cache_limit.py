@@ -12,8 +12,8 @@ from support.cli import cli
 from support.etcd import run_etcd
 
 from dengine_sm import Machine, command, connect, query
-from dengine_sm._connect.election import loaded_code
-from dengine_sm.application._hosted.connect import local_reads, read_cache
+from dengine_sm._adapters import loaded_code
+from dengine_sm._connect.application import local_reads, read_cache
 from dengine_sm.node._process_notes import read_cache_warnings
 
 pytestmark = pytest.mark.slow

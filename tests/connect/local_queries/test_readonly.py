@@ -204,7 +204,7 @@ def test_a_worker_joins_and_reads_on_a_full_disk(data, monkeypatch):
         return len([*data.glob(".connect/*process-*")])
 
     with service_in(data):
-        monkeypatch.setattr("dengine_sm._base.forks._File.write", write)
+        monkeypatch.setattr("dengine_sm._base.system.forks._File.write", write)
         with service_in(data) as worker:
             assert (worker.query(SITE.show, COUNT), members()) == ("1", 1)
             monkeypatch.undo()

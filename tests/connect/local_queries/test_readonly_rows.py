@@ -20,7 +20,7 @@ from support.site import site, version_2
 from support.variants import spread, usually
 
 from dengine_sm import ConfigError, connect
-from dengine_sm.application._hosted.connect import read_cache, readonly_rows
+from dengine_sm._connect.application import read_cache, readonly_rows
 from dengine_sm.errors import PluginError
 
 pytestmark = pytest.mark.slow
@@ -220,7 +220,7 @@ def test_loads_a_read_cache_where_it_may_not_open_the_files(
 
     other = os.geteuid() + 1
     name, value = {
-        "plugin": ("dengine_sm.application._hosted.connect.shared_rows.find", find),
+        "plugin": ("dengine_sm._connect.application.shared_rows.find", find),
         "owner": ("os.geteuid", lambda: other),
         "permission": ("os.access", lambda _, mode: mode != os.W_OK),
     }[obstacle]

@@ -14,12 +14,12 @@ from support.urls import url as url
 from dengine_sm import NotRunningError
 from dengine_sm._connect.election.fingerprint import GivesWay
 from dengine_sm._connect.election.peers import receive, send
+from dengine_sm._rpc import _unix
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.node._internal import core_of
-from dengine_sm.rpc import _unix
 
 
 class SlowLog(FileLog):

@@ -12,7 +12,7 @@ from support.polling import until, until_async
 from support.urls import url as url
 
 from dengine_sm import connect, connect_async, sandbox
-from dengine_sm._base import loop_thread
+from dengine_sm._base.concurrency import loop_thread
 from dengine_sm.application._tasks import scheduler
 
 JOBS = """

@@ -12,7 +12,7 @@ from support.applications import program
 from support.polling import until
 
 from dengine_sm import AsyncConnection, NodeBuilder, NodeConfig, connect, connect_async, sandbox
-from dengine_sm._base import unawaited
+from dengine_sm._base.concurrency import unawaited
 from dengine_sm.application._runtime import failure_log
 
 BILLING = """

@@ -5,7 +5,7 @@ from support.sums import Sum
 from support.urls import url as url
 
 from dengine_sm import NodeBuilder, NodeConfig
-from dengine_sm._base.clock import JUMP_MS, LogClock, ManualClock
+from dengine_sm._base.system.clock import JUMP_MS, LogClock, ManualClock
 from dengine_sm.config import LogSection, NodeSection
 
 DAY_MS = 86_400_000

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Rejected
-from dengine_sm._base.loop_guard import WrongLoopError, cancel_all
-from dengine_sm._base.overload.shed import LIMIT
+from dengine_sm._base.concurrency.loop_guard import WrongLoopError, cancel_all
+from dengine_sm._base.concurrency.overload.shed import LIMIT
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._commands.committer import _GATHER_S, _RETRY_S, _SLOW_S, Committer

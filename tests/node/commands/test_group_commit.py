@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dengine_sm import ApplyResult, NotRunningError, Outcome, ProposalOutcomeUnknown
-from dengine_sm._base.loop_guard import WrongLoopError, cancel_all
+from dengine_sm._base.concurrency.loop_guard import WrongLoopError, cancel_all
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._version_entries import VersionEntry

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.nodes import node_on
 
-from dengine_sm._base.clock import ManualClock
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown, SessionExpiredError
 from dengine_sm.kv import CompareAndSwap, Put

@@ -26,8 +26,8 @@ from dengine_sm.client.watch import wait_for_other
 from dengine_sm.config import ServerSection
 from dengine_sm.contract import SupportsQueries
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
+from dengine_sm.kv._users import User, Users, hash_token
 from dengine_sm.server import Access, NodeServer
-from dengine_sm.users import User, Users, hash_token
 
 
 @pytest.fixture

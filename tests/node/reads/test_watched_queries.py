@@ -10,7 +10,7 @@ from support.polling import skip_time, until_async
 from support.sums import Sum
 
 from dengine_sm import CorruptionError, NotRunningError, QueryError
-from dengine_sm._base import threads
+from dengine_sm._base.concurrency import threads
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads import watched_queries as _watched_queries
 

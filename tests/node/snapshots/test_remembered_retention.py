@@ -16,13 +16,13 @@ from support.urls import Counter
 from support.urls import url as url
 
 from dengine_sm import NodeBuilder, NodeConfig, connect
-from dengine_sm._backup.reader import last_settings, retention_of
-from dengine_sm._backup.targets import open_target
 from dengine_sm._connect.target import resolve
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection
 from dengine_sm.errors import DEngineError
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log._stored_retention import StoredRetention
+from dengine_sm.node._backup.reader import last_settings, retention_of
+from dengine_sm.node._backup.targets import open_target
 from dengine_sm.node._internal import core_of
 from dengine_sm.snapshots._store import METADATA
 

@@ -15,8 +15,8 @@ from support.urls import url as url
 from support.wallets import Wallet
 
 from dengine_sm import LogId, SnapshotError, SnapshotMetadata, connect
-from dengine_sm._base.log_once import warn_once
-from dengine_sm._history.archive import check_archive, unpack_backup
+from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._tools.history.archive import check_archive, unpack_backup
 from dengine_sm.config import BackupSection
 from dengine_sm.snapshots import SnapshotStore, checksum_of, receive_files, send_files
 

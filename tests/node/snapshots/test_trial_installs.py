@@ -14,10 +14,10 @@ from support.sums import Hundreds, Sum
 from support.wallets import total, wallet
 
 from dengine_sm import Entry, SnapshotError, StorageError, Survives
-from dengine_sm._identity import identity_of
-from dengine_sm._loader.source import MachineSource, snapshot_into
+from dengine_sm.files import identity_of
 from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.node._snapshots.trial_install import NotCheckedError, try_install
+from dengine_sm.plugins._loader.source import MachineSource, snapshot_into
 from dengine_sm.snapshots import SnapshotStore
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -152,7 +152,7 @@ async def test_a_failure_without_free_descriptors_is_not_blamed_on_the_snapshot(
 ):
     snapshot = await snapshot_of(wallet(1))
     source = source_of(wallet(1, load=raising(KeyError("unable to open"))))
-    monkeypatch.setattr("dengine_sm._base.shortage.has_free_descriptors", lambda _: False)
+    monkeypatch.setattr("dengine_sm._base.system.shortage.has_free_descriptors", lambda _: False)
 
     with pytest.raises(StorageError, match="Too many open files"):
         await try_install(source, snapshot, tmp_path / "trial")

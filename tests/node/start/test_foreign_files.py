@@ -13,8 +13,8 @@ from support.cli import cli
 from support.damage import lay_out
 from support.nodes import node_on, put
 
-from dengine_sm._admin.restore import restore
-from dengine_sm._admin.verify import verify_directory
+from dengine_sm._tools.restore import restore
+from dengine_sm._tools.verify import verify_directory
 from dengine_sm.cli import _exit_codes
 from dengine_sm.errors import DataLossError
 from dengine_sm.files import remove_directory

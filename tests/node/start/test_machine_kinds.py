@@ -10,8 +10,8 @@ from support.variants import spread, usually
 from support.wallets import crash, node_of
 
 from dengine_sm import ConfigError, Machine, NodeBuilder, SimpleStateMachine, SnapshotError, connect
+from dengine_sm._adapters.traits import Traits, traits_of
 from dengine_sm._base.format_names import MachineKind
-from dengine_sm._traits import Traits, traits_of
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.kv import Put, encode_command

@@ -18,7 +18,7 @@ from support.points import (
 )
 
 from dengine_sm import ConfigError, NodeBuilder, StorageError, connect, load_config
-from dengine_sm._backup.earlier_options import read_periods
+from dengine_sm.node._backup.earlier_options import read_periods
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.noted_options import options_in
 

@@ -7,11 +7,11 @@ import pytest
 from support.urls import Counter
 
 from dengine_sm import NodeBuilder, NodeConfig, StorageError
-from dengine_sm._backup.shipper import Shipper
 from dengine_sm.application._deploy.coordinator import Deployer
 from dengine_sm.config import NodeSection
 from dengine_sm.files import DirectoryLock
 from dengine_sm.log._embedded.writer import FileLog
+from dengine_sm.node._backup.shipper import Shipper
 from dengine_sm.node._core import NodeCore
 from dengine_sm.node._start import steps
 from dengine_sm.node._state.machine_manager import MachineManager

@@ -10,16 +10,14 @@ from types import SimpleNamespace
 
 import attrs
 import pytest
-from backup.clock import virtual_clocks
-from backup.takeovers import branches
+from node.backup.clock import virtual_clocks
+from node.backup.takeovers import branches
 from node.watched_wallets import quick_node, source_of, watched
 from support.polling import skip_time, until_async
 from support.wallets import total
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, after_commit, command, task
-from dengine_sm._loader import origins
-from dengine_sm._loader.hooks import BackupBackend
-from dengine_sm._traits import CUSTOM
+from dengine_sm._adapters.traits import CUSTOM
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
 from dengine_sm.log._stored_retention import StoredRetention
@@ -28,6 +26,8 @@ from dengine_sm.node import _auto_restore
 from dengine_sm.node._auto_restore import Fence, check_setting, trial_config
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
+from dengine_sm.plugins._loader import origins
+from dengine_sm.plugins._loader.hooks import BackupBackend
 
 SERVICE = Role()
 

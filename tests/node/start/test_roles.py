@@ -23,13 +23,13 @@ from dengine_sm import (
     query,
     task,
 )
-from dengine_sm._base.clock import ManualClock
-from dengine_sm._loader.options import SetOptions
+from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.config import NodeSection
 from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Role
 from dengine_sm.node._state import noted_options
+from dengine_sm.plugins._loader.options import SetOptions
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

@@ -25,7 +25,7 @@ from dengine_sm import (
     Survives,
     command,
 )
-from dengine_sm._base.clock import ManualClock, SystemClock
+from dengine_sm._base.system.clock import ManualClock, SystemClock
 from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.config import BackupSection, LogSection, NodeSection, SnapshotSection
 from dengine_sm.errors import (

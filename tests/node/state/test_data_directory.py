@@ -10,9 +10,8 @@ from support.disk import Disk, lay_out, oldest
 
 from dengine_sm import LogId, Survives
 from dengine_sm._base.codec import decode, encode
-from dengine_sm._identity import create_identity
 from dengine_sm.errors import DataLossError, StateDivergenceError, StorageError, StorageFormatError
-from dengine_sm.files import read_file, remove_directory, write_file
+from dengine_sm.files import create_identity, read_file, remove_directory, write_file
 from dengine_sm.node._state import data_directory
 from dengine_sm.node._state.data_directory import (
     DataDirectory,

@@ -20,11 +20,11 @@ from dengine_sm import (
     StorageError,
     Survives,
 )
-from dengine_sm._loader.source import MachineSource
-from dengine_sm._loader.trial_run import check_machine
 from dengine_sm.errors import ContractViolationError
 from dengine_sm.files import storage_errors
 from dengine_sm.kv import KeyValueStateMachine, Put, encode_command, key_value_backend
+from dengine_sm.plugins._loader.source import MachineSource
+from dengine_sm.plugins._loader.trial_run import check_machine
 from dengine_sm.storage._shared import CheckedReader
 from dengine_sm.storage._store import StoredEngine
 

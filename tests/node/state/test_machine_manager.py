@@ -12,9 +12,8 @@ from support.nodes import node_on, put
 from support.wallets import crash
 
 from dengine_sm import CorruptionError, LogId, NotRunningError, SnapshotError, Survives
-from dengine_sm._identity import identity_of
 from dengine_sm.errors import DataLossError, StorageError
-from dengine_sm.files import remove_directory
+from dengine_sm.files import identity_of, remove_directory
 from dengine_sm.log._abilities import LogAbilities
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import _read_record, reached_in

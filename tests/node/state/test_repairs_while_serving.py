@@ -23,14 +23,14 @@ from dengine_sm import (
     StorageError,
     Survives,
 )
-from dengine_sm._base.clock import SystemClock
-from dengine_sm._loader.source import MachineSource
+from dengine_sm._base.system.clock import SystemClock
 from dengine_sm.config import NodeSection
 from dengine_sm.errors import CommitLogError, ContractViolationError
 from dengine_sm.log._retry import UnreadableError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node import _applier
 from dengine_sm.node._state.failed_command import failed_command
+from dengine_sm.plugins._loader.source import MachineSource
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 

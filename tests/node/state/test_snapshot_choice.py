@@ -13,7 +13,6 @@ from support.nodes import node_on, put
 from support.wallets import Wallet, crash, node_of, total
 
 from dengine_sm import LogId, SimpleStateMachine, SnapshotError, Survives
-from dengine_sm._identity import identity_of
 from dengine_sm.errors import (
     CommitLogError,
     ConfigError,
@@ -22,6 +21,7 @@ from dengine_sm.errors import (
     StorageFormatError,
     UpgradeRequiredError,
 )
+from dengine_sm.files import identity_of
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.rebuild import (
     begin_state,

@@ -10,7 +10,7 @@ from support.tills import Dearer, Mistyped, Picky, Raised, WithReset
 from support.wallets import crash
 
 from dengine_sm import ProposalOutcomeUnknown, StateDivergenceError
-from dengine_sm._admin.purge import purge
+from dengine_sm._tools.purge import purge
 from dengine_sm.config import SnapshotSection
 from dengine_sm.log import _answer_exchange
 from dengine_sm.log._answer_comparison import Told

@@ -12,7 +12,7 @@ from support.tills import Dearer, Raised, Till
 from support.wallets import crash, total, wallet
 
 from dengine_sm import DEngineError, StateDivergenceError, Survives, UpgradeRequiredError
-from dengine_sm._base.clock import LogClock, SystemClock
+from dengine_sm._base.system.clock import LogClock, SystemClock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import winner_of
 from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_votes

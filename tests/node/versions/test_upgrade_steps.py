@@ -18,7 +18,7 @@ from dengine_sm import (
     SnapshotError,
     Survives,
 )
-from dengine_sm._base.clock import SystemClock
+from dengine_sm._base.system.clock import SystemClock
 from dengine_sm.config import NodeSection
 from dengine_sm.errors import CommitLogError, UpgradeRequiredError
 from dengine_sm.log._envelopes import Envelope

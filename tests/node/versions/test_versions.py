@@ -11,7 +11,7 @@ from support.polling import until_async
 from support.wallets import crash, node_of, rows, total, wallet
 
 from dengine_sm import Survives
-from dengine_sm._admin import recover
+from dengine_sm._tools import recover
 from dengine_sm.config import BackupSection
 from dengine_sm.errors import SnapshotError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._embedded.writer import FileLog

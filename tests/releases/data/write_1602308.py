@@ -20,6 +20,7 @@ from multiprocessing import get_context
 from pathlib import Path
 from unittest import mock
 
+from dengine_sm.users import User, Users, hash_password, hash_token
 from releases.data import theatre
 from releases.data.read_1602308 import (
     CASES,
@@ -35,7 +36,6 @@ from releases.data.theatre import NewTheatre, SecondTheatre, Theatre
 
 from dengine_sm import ManualClock, kv
 from dengine_sm.config import LogSection
-from dengine_sm.users import User, Users, hash_password, hash_token
 
 PLUGINS = Path(__file__).resolve().parents[3] / "plugins"
 

@@ -31,12 +31,12 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+from dengine_sm._backup.writer import BranchWriter
 from http_sessions import open_session, send
 from meter import BEFORE_SAVE
 from read_5b34d7f import LAST, NOTES, node_of, note_of, read
 
 from dengine_sm import UpgradeRequiredError
-from dengine_sm._backup.writer import BranchWriter
 from dengine_sm.server import NodeServer
 
 

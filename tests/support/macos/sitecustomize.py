@@ -1,7 +1,7 @@
 """Simulates macOS in each Python process that has this directory on its PYTHONPATH.
 
 What only Linux has is taken away, and the calls of macOS are stood in for. Only
-`dengine_sm._base.platform` sees another `sys.platform`: the dependencies are builds for Linux.
+`_base/system/platform.py` sees another `sys.platform`: the dependencies are builds for Linux.
 
 FULLFSYNC_LOG names a file that lists what was synced, FULLFSYNC_ERROR an errno for each such sync,
 and BOOT_SESSION is the id of this boot.
@@ -33,7 +33,7 @@ def replaces(owner):
 
 @replaces(SourceFileLoader)
 def darwin_exec_module(real, loader, module):
-    if module.__name__ != "dengine_sm._base.platform":
+    if module.__name__ != "dengine_sm._base.system.platform":
         return real(loader, module)
     sys.platform = "darwin"
     try:

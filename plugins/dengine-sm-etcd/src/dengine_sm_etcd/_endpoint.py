@@ -8,11 +8,11 @@ from collections.abc import Callable
 from ssl import SSLContext
 from typing import Any
 
+from dengine_sm._rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
+from dengine_sm._rpc.etcd import SERVICES, pb
 from dengine_sm.errors import CommitLogError, ConfigError
-from dengine_sm.etcd.messages import SERVICES, pb
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 from dengine_sm.plugin_support import LoginBackoff, TlsFiles
-from dengine_sm.rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
 from dengine_sm_etcd import EtcdLogOptions
 
 _LIMITS = Limits(message_bytes=32 << 20, connection_bytes=128 << 20)

@@ -18,10 +18,10 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
+from dengine_sm._rpc import ClientCall, RpcError
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.errors import CommitLogError, DataLossError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.log.store import StoreUnavailableError
-from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd._endpoint import LEARNER, Endpoint
 from dengine_sm_etcd._identity import Answer, Home, Survey
 

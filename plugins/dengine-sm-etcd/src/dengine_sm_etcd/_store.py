@@ -42,8 +42,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from dengine_sm._rpc import ClientCall, RpcError
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
-from dengine_sm.etcd.messages import pb
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import (
     Identity,
@@ -55,7 +56,6 @@ from dengine_sm.log.store import (
     StoreUnavailableError,
 )
 from dengine_sm.plugin_support import check_record, delayed_record
-from dengine_sm.rpc import ClientCall, RpcError
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._blobs import Blob, Blobs, Keys
 from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import count
 from types import SimpleNamespace
 
-from dengine_sm._base.overload.shed import SPARED
+from dengine_sm._base.concurrency.overload.shed import SPARED
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.command_queue import LONGEST_PAUSE_S, CommandQueue
 from dengine_sm._connect.calls.sender import Handed, Sender

@@ -3,7 +3,7 @@
 import pytest
 from connect.calls.command_queue.scripted import TIMEOUT_S, Command, in_doubt, not_run, result
 
-from dengine_sm._base.unawaited import TASK_CALLS, TaskCalls
+from dengine_sm._base.concurrency.unawaited import TASK_CALLS, TaskCalls
 from dengine_sm._connect.calls import command_queue
 from dengine_sm.node._commands.proposer import MAX_BATCH_BYTES
 

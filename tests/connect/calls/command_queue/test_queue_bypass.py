@@ -3,8 +3,8 @@
 import pytest
 from connect.calls.command_queue.scripted import TIMEOUT_S, Command, in_doubt, result
 
-from dengine_sm._base.loop_thread import limit_of
-from dengine_sm._base.overload.rule import Overload
+from dengine_sm._base.concurrency.loop_thread import limit_of
+from dengine_sm._base.concurrency.overload.rule import Overload
 from dengine_sm._connect.calls import command_queue
 
 

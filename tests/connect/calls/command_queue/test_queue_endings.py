@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from connect.calls.command_queue.scripted import Command, in_doubt, not_run, rejection, result
 
-from dengine_sm._base.library_errors import LibraryError
+from dengine_sm._base.reporting.library_errors import LibraryError
 from dengine_sm.errors import ClientError
 
 

@@ -3,9 +3,9 @@
 import pytest
 from connect.calls.command_queue.scripted import TIMEOUT_S, in_doubt, not_run, result
 
-from dengine_sm._base.loop_thread import limit_of
-from dengine_sm._base.overload.rule import Attempt, Overload
-from dengine_sm._base.overload.shed import was_shed
+from dengine_sm._base.concurrency.loop_thread import limit_of
+from dengine_sm._base.concurrency.overload.rule import Attempt, Overload
+from dengine_sm._base.concurrency.overload.shed import was_shed
 from dengine_sm._connect.calls import command_queue
 
 

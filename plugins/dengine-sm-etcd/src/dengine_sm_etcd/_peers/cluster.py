@@ -14,9 +14,9 @@ from typing import Any, NamedTuple, Self
 
 import attrs
 
+from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc.etcd import pb
 from dengine_sm.errors import ClientError
-from dengine_sm.etcd.messages import pb
-from dengine_sm.rpc import Channel, RpcError
 from dengine_sm_etcd._endpoint import send
 from dengine_sm_etcd._peers import greeting
 from dengine_sm_etcd._peers.addresses import Port, host_at, port_of, url_of

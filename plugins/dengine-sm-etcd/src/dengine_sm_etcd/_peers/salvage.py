@@ -19,11 +19,11 @@ from urllib.parse import quote
 
 import attrs
 
+from dengine_sm._rpc import RpcError
 from dengine_sm.config import StateMachineSection, sections_to_toml
 from dengine_sm.errors import ConfigError, CorruptionError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.plugin_support import signal_at_parent_death
-from dengine_sm.rpc import RpcError
 from dengine_sm_etcd._peers import program
 from dengine_sm_etcd._peers.addresses import Port, joined, url_of
 from dengine_sm_etcd._peers.cluster import Cluster

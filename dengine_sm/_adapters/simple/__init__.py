@@ -1,0 +1,338 @@
+"""`SimpleStateMachine`, which implements the whole contract with four plain methods.
+
+In this package, the *author* is the user who writes those methods: `apply`, `query`, `save` and
+`load`. A class that has them is a *four-method machine*.
+
+Two rules spare the author all locks and all recovery code. First, one thread runs the author's
+code, one call at a time, so every call sees whole chunks. Second, every start begins with the empty
+state, which the node fills from a snapshot and the log, so no file that a crash has left is ever
+read.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from abc import ABCMeta
+from collections.abc import Sequence
+from copy import deepcopy
+from os import PathLike
+from pathlib import Path
+from typing import Any, Self, TypeVar, cast, overload
+
+import attrs
+
+from dengine_sm._adapters.simple import sqlite
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._adapters.simple.definition import (
+    SURVIVES_NOTHING,
+    containers_in,
+    method_findings,
+    violation,
+)
+from dengine_sm._adapters.simple.names import (
+    FORWARDERS,
+    VALUES,
+    SubclassAdapter,
+    class_attributes,
+    share_names,
+)
+from dengine_sm._adapters.simple.subclass import (
+    RUNNERS,
+    SubclassRunner,
+    copy_of,
+    runner_of,
+    supplied_to,
+)
+from dengine_sm._adapters.traits import CUSTOM
+from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._base.signatures import methods_of, signature_of
+from dengine_sm.contract import (
+    ApplyResult,
+    BaseStateMachine,
+    Entry,
+    LogId,
+    SnapshotMetadata,
+    Survives,
+)
+
+T = TypeVar("T")
+S = TypeVar("S", bound="SimpleStateMachine")
+
+_MAY_BE_PATH = re.compile(r"path|dir|folder|\b(any|object)\b", re.IGNORECASE)
+_NO_PATH = (
+    "%s.__init__ gets the machine's directory as %s, although that is annotated as %s. Give that "
+    "parameter a default, or name it directory"
+)
+
+
+class _InitAtStart(ABCMeta):
+    """The metaclass of `SimpleStateMachine`, which postpones `__init__` if it gets a directory.
+
+    `start` then runs `__init__` in the machine's thread, so that it may open files and connections
+    that work only there.
+    """
+
+    @overload
+    def __call__(cls, directory: Path | None, *args: Any, **kwargs: Any) -> Any: ...
+    @overload
+    def __call__(cls: type[T], **kwargs: Any) -> T: ...
+    def __call__(cls, directory: Path | None = None, *args: Any, **kwargs: Any) -> Any:
+        if directory is None and not args:
+            return _plain_object(cast("type[SimpleStateMachine]", cls), {}, (), kwargs)
+        if not isinstance(directory, str | PathLike):
+            raise TypeError(
+                f"{cls.__name__}() takes its first positional argument for a directory, observed "
+                f"{type(directory).__name__}; pass other arguments by keyword"
+            )
+        return _construct(cast("type[SimpleStateMachine]", cls), Path(directory), args, kwargs)
+
+
+class SimpleStateMachine(BaseStateMachine, metaclass=_InitAtStart):
+    """A state machine in four plain methods: `apply`, `query`, `save` and `load`.
+
+    `__init__` creates the empty state. A node runs it at each start, with either no arguments,
+    or the directory and any options. All these methods run in one thread, one call at a time, so
+    they need no lock. So do `get`, `get_many`, `len` and `scan_prefix`, if a subclass has them.
+    With `connect(..., local_queries=True)`, `query` may take its turn in the caller's thread.
+
+    `Wallet()` and `Wallet(limit=3)` build a plain object for a unit test, which may assign `entry`
+    and `loaded_format`; `without_node` also gives it a directory. `Wallet(directory)` builds a
+    whole `StateMachine`, which has no state until it is started.
+
+    The state may be in memory, or in files in `self.directory`. That directory is empty at each
+    start: the node loads the newest snapshot, and replays the log after it. So the files need no
+    syncs and no crash recovery. They have no checksums, though: damage to them while the node runs
+    can reach an answer or the next snapshot.
+
+    Keep no state elsewhere: the node tests snapshots by loading them into a second instance. It
+    notices that two instances share their state only if the subclass has a true `len`. It discards
+    a snapshot that loses a public attribute which commands have changed, and keeps its log. So
+    begin the name of a cache that `apply` fills or clears with `_`.
+
+    Attributes that are `sqlite3` connections are committed after `__init__`, `load` and each
+    command, and rolled back after `Rejected` and `query`. A connection whose file is outside
+    `self.directory` is refused, unless its authorizer hides the path.
+
+    A subclass may use `start`, `flush` and the names of the contract's other methods for its own
+    purposes, and `vars(self)` has only its attributes. The node calls its version of a contract's
+    method only if that calls `super()`, or is marked with `@override` from `typing` or,
+    on Python 3.11, from `typing_extensions`.
+
+    `snapshot_format` is the machine's version, and `"ClassName/1"` by default. The machine refuses
+    to start on the commands of another version, unless `readable_formats` lists it.
+
+    No command that an older version sends through `connect` reaches `apply`, unless
+    `same_commands_as` lists that version. Its caller gets `UpgradeRequiredError`. A `Client`, HTTP
+    and `Node.propose` name no version, so `apply` has to validate their commands.
+    """
+
+    __traits__ = CUSTOM
+    has_key_value_commands: bool | None = False
+    loaded_format: str = ""
+    """In `load`, the `snapshot_format` of the code that saved the file."""
+
+    def apply(self, command: bytes) -> bytes | None:
+        """Execute a command, using only it, `self.entry` and the state; return the answer.
+
+        Raises:
+            Rejected: refuses the command; raise it before changing the state. Any other exception
+                stops the node.
+        """
+        raise NotImplementedError
+
+    def query(self, query: bytes) -> bytes:
+        """Answer a query, and change nothing. An exception reaches the caller as `QueryError`."""
+        raise NotImplementedError
+
+    def save(self, path: Path) -> None:
+        """Write the whole state into the new file `path`. Commands and queries wait meanwhile."""
+        raise NotImplementedError
+
+    def load(self, path: Path) -> None:
+        """Fill the empty state from a verified copy of a saved file, which it may keep or move.
+
+        It changes `self`, and returns None. The copy takes the disk space of one more snapshot.
+        """
+        raise NotImplementedError
+
+    def close(self) -> None:
+        """Release what the state holds; by default, attributes that are `sqlite3` connections."""
+        if runner := RUNNERS.get(id(self)):
+            runner.close()
+        else:
+            sqlite.close_all(self)
+
+    @property
+    def entry(self) -> Entry:
+        """In `apply`, the log entry of the command, with its index, time and format."""
+        entry: Entry | None = None if id(self) in RUNNERS else supplied_to(self).get("entry")
+        if entry is None:
+            if runner := runner_of(self):
+                return runner.present_entry()
+            raise AttributeError(
+                "self.entry exists only in apply on a node; in a unit test, first assign "
+                'machine.entry = Entry(index=1, term=1, time_ms=0, elapsed_ms=0, data=b"")'
+            )
+        return entry if entry.format else attrs.evolve(entry, format=self.snapshot_format)
+
+    @entry.setter
+    def entry(self, entry: Entry) -> None:
+        if runner_of(self) or not isinstance(entry, Entry):
+            raise AttributeError("self.entry is the log's; only a unit test may assign an Entry")
+        supplied_to(self)["entry"] = entry
+
+    @entry.deleter
+    def entry(self) -> None:
+        supplied_to(self).pop("entry", None)
+
+    def __init_subclass__(cls, *, strict: bool = True, **kwargs: Any) -> None:
+        if not strict:
+            raise TypeError(
+                f"{cls.__name__}: remove strict=False, because every state machine is strict. To "
+                "run the commands that an older version sends, list it in same_commands_as"
+            )
+
+        super().__init_subclass__(**kwargs)
+        if not cls.snapshot_format and cls.apply is not SimpleStateMachine.apply:
+            cls.snapshot_format = f"{cls.__name__}/1"
+
+    def __init__(self, directory: Path | None = None) -> None:
+        pass  # `self.directory` is set already, so a subclass need not call this
+
+    def __copy__(self) -> Self:
+        return copy_of(self, getattr(super(), "__copy__", None))
+
+    # The remaining methods implement the contract, for programs that call or override them. A node
+    # calls the adapter instead.
+
+    def __adapter__(self) -> BaseStateMachine:
+        return _adapter(self) if runner_of(self) else self
+
+    def start(self) -> None:
+        """Create the empty state."""
+        Adapter.start(_adapter(self))
+
+    def stop(self) -> None:
+        """Discard the state."""
+        Adapter.stop(_adapter(self))
+
+    def is_running(self) -> bool:
+        """Tell whether the machine is started, and has not failed."""
+        return Adapter.is_running(_adapter(self))
+
+    def last_applied(self) -> LogId:
+        """Return the id of the last entry applied, without waiting for the thread."""
+        return Adapter.last_applied(_adapter(self))
+
+    def flush(self) -> None:
+        """Do nothing: the log and the snapshots are durable."""
+        Adapter.flush(_adapter(self))
+
+    async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
+        """Call `apply` for each entry that has a command."""
+        return await Adapter.apply_chunk(_adapter(self), chunk)
+
+    def handle_query(self, query: bytes) -> bytes:
+        """Answer a query by calling the method `self.query` between two chunks."""
+        return Adapter.handle_query(_adapter(self), query)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Raise `QueryError`; a subclass that has keys may return their values."""
+        return Adapter.get(_adapter(self), key)
+
+    def len(self) -> int:
+        """Return 0; a subclass may count its items, for the node's status, which waits for it."""
+        return Adapter.len(_adapter(self))
+
+    async def generate_snapshot_data(self, new_snapshot_dir: Path, last_included: LogId) -> bytes:
+        """Call `save`."""
+        return await Adapter.generate_snapshot_data(_adapter(self), new_snapshot_dir, last_included)
+
+    async def apply_snapshot_from_file(
+        self, metadata: SnapshotMetadata, snapshot_path: Path
+    ) -> None:
+        """Call `load`; if that fails, the state is empty again."""
+        await Adapter.apply_snapshot_from_file(_adapter(self), metadata, snapshot_path)
+
+
+FORWARDERS.update(methods_of(BaseStateMachine, SimpleStateMachine))
+
+
+def without_node(cls: type[S], directory: Path, /, *args: Any, **kwargs: Any) -> S:
+    """Build a plain object of a `SimpleStateMachine` that keeps files, for a unit test.
+
+    Its methods run in the caller's thread, and its `sqlite3` connections are neither committed nor
+    rolled back for it. `close()` closes them.
+
+    Args:
+        cls: the subclass.
+        directory: becomes `self.directory`, already in `__init__`; it must exist.
+        *args: for `__init__`, after the directory, such as a backend's options.
+        **kwargs: for `__init__`.
+    """
+    if SimpleStateMachine not in getattr(cls, "__mro__", ()):
+        raise TypeError(f"expected a subclass of SimpleStateMachine, observed {cls!r:.80}")
+    path = Path(directory)
+    return _plain_object(cls, {"directory": path}, _arguments(cls, path, args, kwargs), kwargs)
+
+
+def _plain_object(
+    cls: type[S], supplied: dict[str, object], args: Sequence[Any], kwargs: dict[str, Any]
+) -> S:
+    machine = object.__new__(cls)
+    supplied_to(machine).update(supplied, loaded_format=cls.snapshot_format)
+    share_names(machine, VALUES)
+    _initialize(machine, args, kwargs)
+    return machine
+
+
+def _adapter(machine: object) -> Adapter:
+    if (runner := runner_of(machine)) is None:
+        name = type(machine).__name__
+        raise TypeError(f"{name}() is a plain object; only {name}(directory) has this method")
+    return SubclassAdapter(runner)
+
+
+def _construct(cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]) -> S:
+    findings = method_findings(cls, SimpleStateMachine)
+    if cls.survives is not Survives.NOTHING:
+        findings.append(SURVIVES_NOTHING)
+    if findings:
+        raise violation(cls, *findings)
+
+    machine = object.__new__(cls)
+    runner = SubclassRunner(
+        machine, directory, lambda instance: _initialize(instance, args, kwargs)
+    )
+    args = _arguments(cls, runner.directory, args, kwargs)
+    share_names(machine)
+    return machine
+
+
+def _initialize(machine: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    """Give a machine its own copies of its class's mutable containers, and run `__init__`."""
+    for name, value in containers_in(class_attributes(type(machine))).items():
+        if name not in vars(machine):
+            setattr(machine, name, deepcopy(value))
+    type(machine).__init__(machine, *args, **kwargs)
+
+
+def _arguments(
+    cls: type[S], directory: Path, args: Sequence[Any], kwargs: dict[str, Any]
+) -> Sequence[Any]:
+    """Return the positional arguments for `__init__`, with the directory first if it takes one.
+
+    The directory is left out if the first parameter is meant for something else, such as a
+    dataclass's field with a default.
+    """
+    first = next(iter([*signature_of(cls.__init__).parameters.values()][1:]), None)
+    if first is None or first.kind > first.POSITIONAL_OR_KEYWORD or first.name in kwargs:
+        return (directory, *args) if args else ()
+    if not (args or first.default is first.empty or first.name == "directory"):
+        return ()
+
+    annotation = inspect.formatannotation(first.annotation).strip("'")
+    if not (first.annotation is first.empty or _MAY_BE_PATH.search(f"{first.name} {annotation}")):
+        warn_once("dengine_sm.node", _NO_PATH, cls.__name__, first.name, annotation)
+    return (directory, *args)

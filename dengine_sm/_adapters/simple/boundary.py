@@ -1,0 +1,128 @@
+"""Decides what kind of machine a program has given, and returns a whole `StateMachine` for it.
+
+The loader, `connect` and the kit get their machines here, so no other code can mistake an author's
+own method for a method of the contract.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from dengine_sm._adapters.simple import SimpleStateMachine, sqlite
+from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._adapters.simple.names import SubclassAdapter
+from dengine_sm._adapters.simple.plain import PlainAdapter, is_plain, plain_class_of, with_keywords
+from dengine_sm._adapters.simple.subclass import RUNNERS
+from dengine_sm.contract import Entry, StateMachine
+from dengine_sm.errors import ContractViolationError
+
+
+def construct(factory: Any, directory: Path, *options: object) -> StateMachine:
+    """Call a class or a function with a directory, and return the resulting `StateMachine`.
+
+    A class with only the four methods of `PlainStateMachine` gets an adapter, which creates the
+    object at each start.
+    """
+    if cls := plain_class_of(factory):
+        return PlainAdapter(cls, directory, with_keywords(cls, factory, *options))
+
+    product = factory(directory, *options)
+    if not is_plain_object(product):
+        return cast("StateMachine", product)
+
+    sqlite.close_all(product)  # this object was made only to learn its class
+
+    def create(files: Path) -> object:
+        if (machine := factory(files, *options)) is product:
+            raise _not_new(product)
+        return machine
+
+    return PlainAdapter(type(product), directory, create)
+
+
+def adapter_of(machine: Any) -> Any:
+    """Return the object that a node calls in order to run a machine.
+
+    For a `SimpleStateMachine`, that is its `Adapter`. Any other `StateMachine` is returned as it
+    is.
+
+    Raises:
+        PluginError: the machine is a four-method object that the program has built itself. A node
+            needs the class, to create the empty state at each start.
+    """
+    if runner := RUNNERS.get(id(machine)):
+        return SubclassAdapter(runner)
+    if SimpleStateMachine in type(machine).__mro__ or is_plain_object(machine):
+        raise _not_new(machine)
+    return machine
+
+
+def whole_machine(instance: Any) -> StateMachine:
+    """Return an instance that a program has given to a node, if it has the whole contract.
+
+    Raises:
+        PluginError: it has only four methods. The node tests the snapshots of such a machine in a
+            second object, so it needs the class.
+    """
+    if isinstance(adapter_of(instance), Adapter):
+        raise _not_new(instance)
+    return cast("StateMachine", instance)
+
+
+def adapted(factory: Any) -> Callable[[Path], Any]:
+    """Wrap a factory, so that it returns an adapter in place of an author's four-method object."""
+    return partial(_create_adapted, factory)
+
+
+def _create_adapted(factory: Any, directory: Path) -> Any:
+    return adapter_of(construct(factory, directory))
+
+
+def authors_object(machine: Any) -> Any:
+    """Return the object whose attributes hold the state of a running machine."""
+    return machine.runner.machine() if isinstance(machine, Adapter) else machine
+
+
+def entry_that_raised(machine: Any, error: BaseException) -> Entry | None:
+    """Return the entry at which the `apply` of a `SimpleStateMachine` has raised `error`.
+
+    The result is None for any other machine or error, and if the subclass has redefined `entry`.
+    """
+    if not isinstance(machine, SubclassAdapter) or machine.runner.thread.failure is not error:
+        return None
+    has_entry = getattr(machine.runner.cls, "entry", None) is SimpleStateMachine.entry
+    return machine.runner.failed_entry if has_entry else None
+
+
+def read_as_author(read: Callable[[Any], Any], machine: Any) -> Any:
+    """Return `read(obj)`, where `obj` is the user's own object behind a machine's adapter.
+
+    A machine without an adapter is passed as it is. For a `PlainAdapter`, `read` runs in the
+    machine's thread.
+    """
+    # The read methods of a `SimpleStateMachine` switch to the machine's thread by themselves.
+    if isinstance(machine, PlainAdapter):
+        return machine.runner.thread.call(lambda: read(authors_object(machine)))
+    return read(authors_object(machine))
+
+
+def is_plain_object(machine: object) -> bool:
+    """Tell whether an object is a `PlainStateMachine`, with `apply`, `query`, `save` and `load`.
+
+    An object that also has `apply_chunk` and `last_applied` is a whole `StateMachine` instead.
+    """
+    has_whole_contract = hasattr(machine, "apply_chunk") and hasattr(machine, "last_applied")
+    return not has_whole_contract and is_plain(type(machine))
+
+
+def _not_new(machine: object) -> ContractViolationError:
+    name = type(machine).__name__
+    finding = (
+        f"expected the class {name}, observed an object of it: a node creates the empty state at "
+        f"each start. Write {name} in place of {name}(...). To pass arguments, use "
+        f"functools.partial({name}, name=value)"
+    )
+    return ContractViolationError(finding, name=name, findings=[finding])

@@ -1,0 +1,350 @@
+"""Calls the four methods of an author's object, and checks what they return."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from dengine_sm._adapters.rejected import Rejected
+from dengine_sm._adapters.simple import sqlite
+from dengine_sm._adapters.simple.attributes import slots_of
+from dengine_sm._adapters.simple.definition import violation
+from dengine_sm._adapters.simple.losses import Watch
+from dengine_sm._adapters.simple.lost_rejection import warn_of_lost_class
+from dengine_sm._adapters.simple.thread import MachineThread
+from dengine_sm._base.system.shortage import free_reserve, raise_if_shortage
+from dengine_sm.contract import ApplyResult, Entry, LogId, Outcome, SnapshotMetadata
+from dengine_sm.entries import EntryBlock
+from dengine_sm.errors import (
+    ContractViolationError,
+    NotRunningError,
+    QueryError,
+    SnapshotCorruptionError,
+    SnapshotError,
+    StorageError,
+)
+from dengine_sm.files import is_full_disk, storage_errors
+from dengine_sm.snapshots import combined_checksum, digest_of
+
+if TYPE_CHECKING:
+    from sqlite3 import Connection
+
+_BYTES = (bytes, bytearray, memoryview)
+_APPLIED = Outcome.APPLIED  # looking up a member is slow before Python 3.12
+
+_CHANGING_METHODS = "apply_chunk", "apply_snapshot_from_file"
+
+
+class Runner(ABC):
+    """Holds the author's object, and calls its `apply`, `query`, `save` and `load`.
+
+    Only the machine's thread calls these methods. The exception is a local query, which runs in its
+    caller's thread while the machine's thread waits.
+
+    Args:
+        cls: the author's class.
+        directory: the machine's private directory.
+    """
+
+    def __init__(self, cls: type, directory: Path) -> None:
+        self.cls = cls
+        self.thread = MachineThread(cls.__name__)
+        self.machine: Callable[[], Any] = lambda: None
+        """A function that returns the author's object, or None while there is none."""
+
+        # Only this folder is ever deleted, whatever else the caller's directory holds.
+        self._root = directory / "working-state"
+        self.directory = self._root / "files"
+        self.last = LogId.ZERO
+        self.elapsed_ms = 0
+        self.clock: Callable[[], float] = lambda: 0.0
+        """The clock that times `apply`. It returns 0 unless a node has set a real clock.
+
+        Under the conformance kit, reading a real clock would be blamed on the author's code
+        (DET-2).
+        """
+        self.apply_s = 0.0
+        """How long the thread has worked on the latest chunk."""
+        self.waited_s = 0.0
+        """The seconds that chunks have waited for the machine's thread or for the GIL.
+
+        The adapter adds to this after each chunk, and `apply_timed` resets it.
+        """
+
+        self.entry: Entry | None = None
+        self.entry_began_s = 0.0
+        """When the thread began to apply its latest entry."""
+        self.failed_entry: Entry | None = None
+        """The entry at which `apply` has raised the thread's `failure`."""
+        self.loaded_format = ""
+        self.newest_snapshot: SnapshotMetadata | None = None
+        self._watch = Watch(None)
+        self._were_commands_last = False
+        """Whether commands or a load have run since the watch last looked at the attributes."""
+        self._is_loading = False
+        self._sees_all_commands = all(map(partial(_is_inherited, cls), _CHANGING_METHODS))
+        """False if an override may change the state where this runner does not see it."""
+        self._not_state: set[str] = set()
+        """The attributes that the author's object had before its start, which are not state."""
+        self._slots = slots_of(cls)
+
+    @abstractmethod
+    def _initialize(self) -> None:
+        """Make `machine` return an object that has the empty state."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Close and drop what the author's object holds, even if `_initialize` has failed."""
+
+    def create_state(self) -> None:
+        """Create the empty state: clear the directory, and run the author's `__init__`."""
+        self._not_state = {*getattr(self.machine(), "__dict__", ())}
+        with storage_errors(self._root, "create"):
+            with suppress(FileNotFoundError):
+                shutil.rmtree(self._root)
+            self.directory.mkdir(parents=True)
+        self._initialize()
+        self._adopt_connections()
+        self._watch = Watch(self.machine(), self._not_state)
+        self._were_commands_last = not self._sees_all_commands
+
+    def discard_state(self) -> None:
+        """Release the state, and delete its files."""
+        self._watch = Watch(None)
+        try:
+            self._release()
+        finally:
+            shutil.rmtree(self._root, ignore_errors=True)
+
+    def close(self) -> None:
+        """Close the machine's `sqlite3` connections."""
+        for db in self._connections().values():
+            db.close()
+
+    def attributes(self) -> dict[str, Any]:
+        """Return a copy of the object's attributes, with its slots; any thread may call this."""
+        machine = self.machine()
+        values = {**getattr(machine, "__dict__", {})}
+        for name in self._slots:
+            with suppress(AttributeError):
+                values[name] = getattr(machine, name)
+        return values
+
+    def _connections(self) -> dict[str, Connection]:
+        if "sqlite3" not in sys.modules:
+            return {}
+        return sqlite.connections_of(self.machine(), self._slots, self._not_state)
+
+    def _end_transactions(self, verb: str) -> None:
+        if connections := self._connections():
+            sqlite.end_transactions(connections.values(), verb)
+
+    def _adopt_connections(self) -> None:
+        """Commit the machine's `sqlite3` connections; raise if one has a file outside `_root`."""
+        for name, db in self._connections().items():
+            for file in sqlite.files_of(db):
+                if not file.resolve().is_relative_to(self._root.resolve()):
+                    raise violation(
+                        self.cls,
+                        f"{name}: has opened {file}, expected ':memory:' or a file in "
+                        "self.directory, because two instances run at once",
+                    )
+        self._end_transactions("commit")
+
+    def present_entry(self) -> Entry:
+        """Return the entry that is being applied, with its format."""
+        # Outside `apply`, the last applied entry is not offered. Snapshots do not hold that entry,
+        # so a replica that has loaded a snapshot would differ from the others.
+        if (entry := self.entry) is None:
+            raise AttributeError("self.entry exists only in apply; keep what you need in the state")
+        own_format = self.machine().snapshot_format
+        return entry if entry.format else attrs.evolve(entry, format=own_format)
+
+    def _before_commands(self) -> None:
+        """Let the watch see what other calls have changed, if any have run."""
+        if not self._were_commands_last:
+            self._watch.origins.note(self.machine(), by_commands=False)
+            self._were_commands_last = True
+
+    def before_other_call(self) -> None:
+        """Let the watch see what commands have changed, before a read or a `save` runs."""
+        # A read that `apply` or `load` makes is a part of it.
+        if self._were_commands_last and self.entry is None and not self._is_loading:
+            self._watch.origins.note(self.machine(), by_commands=True)
+            self._were_commands_last = not self._sees_all_commands
+
+    def apply_all(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
+        """Call `apply` for each entry that has a command."""
+        self._before_commands()
+        results = []
+        machine = self.machine()
+        began_s = self.clock()
+        for entry in chunk:
+            self.entry_began_s = self.clock()
+            self.entry = entry
+            try:
+                results.append(self._apply_one(machine, entry))
+            except BaseException as exc:
+                free_reserve(exc)
+                exc.add_note(f"while applying the entry {entry.log_id}")
+                self.thread.failure = exc
+                self.failed_entry = entry
+                if isinstance(exc, StorageError):
+                    # This raises `CorruptionError`, so that the node rebuilds the state. After a
+                    # `StorageError` it would reopen a state that may hold half a command.
+                    self.thread.require_running()
+                raise
+            finally:
+                self.entry = None
+
+        self.last = chunk.last_id if type(chunk) is EntryBlock else entry.log_id
+        self.elapsed_ms = entry.elapsed_ms
+        self.apply_s = self.clock() - began_s
+        return results
+
+    def _apply_one(self, machine: Any, entry: Entry) -> ApplyResult:
+        try:
+            answer: object = machine.apply(entry.data) if entry.data else None
+        except Rejected as exc:
+            self._end_transactions("rollback")
+            warn_of_lost_class(self.cls, "apply", exc)
+            reason = str(exc).encode(errors="backslashreplace")
+            return ApplyResult(entry.index, Outcome.REJECTED, reason)
+
+        self._end_transactions("commit")
+        if answer is None:
+            return ApplyResult(entry.index, _APPLIED)
+        if not isinstance(answer, _BYTES):
+            observed = type(answer).__name__
+            raise violation(self.cls, f"apply: returned {observed}, expected bytes or None")
+        return ApplyResult(entry.index, _APPLIED, bytes(answer))
+
+    def answer(self, query: bytes) -> bytes:
+        """Call the author's `query`, and check that it returns bytes.
+
+        Its exceptions become `QueryError`, apart from `StorageError` and `NotRunningError`. Open
+        `sqlite3` transactions are rolled back afterwards.
+        """
+        if self._were_commands_last:  # this spares most queries a call
+            self.before_other_call()
+
+        try:
+            answer: object = self.machine().query(query)
+        except (QueryError, StorageError, NotRunningError):
+            raise
+        except Rejected as exc:
+            warn_of_lost_class(self.cls, "query", exc)
+            raise QueryError(str(exc)) from exc
+        except Exception as exc:
+            raise QueryError(f"{type(exc).__name__}: {exc}") from exc
+        finally:
+            self._end_transactions("rollback")
+
+        if not isinstance(answer, _BYTES):
+            raise violation(self.cls, f"query: returned {type(answer).__name__}, expected bytes")
+        return bytes(answer)
+
+    def save(self, path: Path) -> None:
+        """Call the author's `save`, and check that it has written the file `path` and no other."""
+        sqlite.checkpoint(self._connections().values())
+        self.before_other_call()
+        self._watch.before_save(self.machine())
+        try:
+            with storage_errors(path, "save"):
+                self.machine().save(path)
+        except StorageError:
+            raise
+        except Exception as exc:
+            raise self._snapshot_error("save", path, exc) from exc
+
+        written = sorted(
+            f"{child.name}/" if child.is_dir() else child.name for child in path.parent.iterdir()
+        )
+        if written != [path.name]:
+            text = f"{self.cls.__name__}.save: wrote {written or 'nothing'}"
+            raise SnapshotError(f"{text}, expected one closed file at its path", path=path)
+
+        self._watch.after_save(self.machine(), self.last)
+
+    def losses(self, writer: Runner) -> list[str]:
+        """Describe the attributes that were lost in the snapshot which this runner has loaded.
+
+        `writer` is the runner whose latest `save` wrote that snapshot.
+        """
+        return self._watch.losses(self.machine(), writer._watch, self.last)
+
+    def load(self, metadata: SnapshotMetadata, snapshot: Path) -> None:
+        """Call the author's `load` on a verified copy of a snapshot's file.
+
+        If `load` fails, the state is empty again.
+        """
+        machine = self.machine()
+        # `load` gets a copy, because it may open the file with `sqlite3.connect(path)`. That could
+        # otherwise change the snapshot, or make the state depend on the snapshot's file.
+        copy = self._root / "loaded"
+        with storage_errors(snapshot, "copy"):
+            _copy_saved_file(snapshot, metadata.checksum, copy)
+
+        self.loaded_format = metadata.format or machine.snapshot_format
+        self._before_commands()
+        self._is_loading = True
+        try:
+            if (result := machine.load(copy)) is not None:
+                observed = f"load: returned {type(result).__name__}"
+                text = f"{observed}, expected None, and the state stored in self"
+                raise violation(self.cls, text)
+            self._adopt_connections()
+        except Exception as exc:
+            self.discard_state()
+            self.create_state()
+            if is_full_disk(exc):  # the snapshot is sound, and an older one would not help
+                raise StorageError(f"{snapshot}: cannot load: {exc}", path=copy) from exc
+            raise_if_shortage(exc, snapshot)
+            raise self._snapshot_error("load", snapshot, exc) from exc
+        finally:
+            self._is_loading = False
+
+        self.last = metadata.last_included
+
+    def _snapshot_error(self, method: str, path: Path, cause: Exception) -> SnapshotError:
+        if isinstance(cause, ContractViolationError):
+            return SnapshotError(f"{path}: {cause}", path=path)
+        text = f"{path}: {self.cls.__name__}.{method} raised {type(cause).__name__}: {cause}"
+        return SnapshotError(text, path=path)
+
+
+def _is_inherited(cls: type, name: str) -> bool:
+    """Tell whether a class lacks a method of the contract, or has that of `SimpleStateMachine`."""
+    method = getattr(cls, name, None)
+    return method is None or getattr(method, "__module__", "") == "dengine_sm._adapters.simple"
+
+
+def _copy_saved_file(snapshot: Path, checksum: bytes, copy: Path) -> None:
+    """Copy the snapshot's file that matches the checksum, or raise `SnapshotCorruptionError`.
+
+    The file is usually named `state`. An earlier version of the machine, which had another base
+    class, may have chosen another name.
+    """
+    unverified = copy.with_name("loading")
+    paths = filter(Path.is_file, snapshot.iterdir())
+    try:
+        for path in sorted(paths, key=lambda candidate: candidate.name != "state"):
+            observed = None
+            with unverified.open("wb") as file, suppress(PermissionError):
+                observed = combined_checksum([digest_of(path, file)])
+            if observed == checksum:
+                unverified.replace(copy)
+                return
+    finally:
+        unverified.unlink(missing_ok=True)
+
+    text = f"{snapshot}: expected a snapshot of one file that matches its checksum"
+    raise SnapshotCorruptionError(text, path=snapshot)

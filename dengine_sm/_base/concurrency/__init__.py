@@ -1,0 +1,1 @@
+"""Helpers for threads, event loops and the calls that pass between them."""

@@ -1,0 +1,1 @@
+"""Helpers for errors, logging and monitoring."""

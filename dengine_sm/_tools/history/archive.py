@@ -1,0 +1,129 @@
+"""Reads backup files: archives, the `.dsnap` files of release d706cf8, and snapshots of etcd."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from io import FileIO
+from pathlib import Path
+from typing import Protocol
+
+import attrs
+
+from dengine_sm._base.format_names import check_known
+from dengine_sm._base.old_formats import adapter
+from dengine_sm._base.system.scratch import temporary_directory
+from dengine_sm._tools.history import bolt, etcd_import
+from dengine_sm._tools.history.compression import Resumed, decompressed
+from dengine_sm.contract import SnapshotMetadata
+from dengine_sm.errors import SnapshotError
+from dengine_sm.files import storage_errors
+from dengine_sm.snapshots import (
+    ByteStream,
+    PublishedSnapshot,
+    SnapshotStore,
+    describe,
+    receive_files,
+    verify_archive,
+)
+from dengine_sm.snapshots._options_header import split_options
+
+logger = logging.getLogger("dengine_sm.snapshots")
+
+
+class EarlierBackup(Protocol):
+    """Reads the `.dsnap` files of release d706cf8."""
+
+    def check_backup(self, stream: ByteStream) -> SnapshotMetadata:
+        """Compare a `.dsnap` file with its checksums."""
+
+    def convert_backup(
+        self, stream: ByteStream, store: SnapshotStore, now_ms: int
+    ) -> PublishedSnapshot:
+        """Publish a `.dsnap` file as a snapshot; the remaining TTLs count from `now_ms`."""
+
+
+class _Backup(Resumed):
+    """Wraps a backup's stream, decompresses it, and detects its format from the first bytes.
+
+    `read` returns those bytes again, so the caller gets the stream from its start. It leaves out
+    only a header with the names of options.
+    """
+
+    def __init__(self, stream: ByteStream) -> None:
+        content = decompressed(stream)
+        self.options, head = split_options(content)
+        super().__init__(head, content)
+
+        # A tar archive begins with a file's name, padded with zeros, so it may begin with "DSNP".
+        # In a `.dsnap` file, the version follows those letters, and it is never 0.
+        self.is_dsnap = head.startswith(b"DSNP\0") and not head.startswith(b"DSNP\0\0")
+        self.is_etcd = head.startswith(bolt.MAGIC, bolt.MAGIC_AT)
+
+
+@contextmanager
+def open_backup(
+    file: Path, opener: Callable[[Path], AbstractContextManager[ByteStream]] = FileIO
+) -> Iterator[ByteStream]:
+    """Open a backup file, and add its path to the errors that the `with` block raises."""
+    with storage_errors(file, "read"), opener(file) as stream:
+        try:
+            yield stream
+        except SnapshotError as exc:
+            raise SnapshotError(f"{file}: {exc}", path=file) from exc
+
+
+def check_archive(backup: ByteStream) -> SnapshotMetadata:
+    """Compare a backup with its checksums, or raise `SnapshotError`."""
+    stream = _Backup(backup)
+    if stream.is_dsnap:
+        return adapter(EarlierBackup).check_backup(stream)
+    if stream.is_etcd:
+        with temporary_directory() as scratch:
+            return attrs.evolve(_convert_etcd(stream, scratch)[0], format="etcd")
+    metadata = verify_archive(stream)
+    check_known(metadata.format)
+    return metadata
+
+
+def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
+    """Publish a backup of any supported format as a snapshot in a new store in `directory`.
+
+    A warning is logged for each part of an etcd snapshot that could not be imported.
+    """
+    backup = _Backup(stream)
+    store = SnapshotStore(directory)
+    store.open()
+    if backup.is_dsnap:
+        return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
+
+    snapshot_dir = store.new_directory("restored")
+    if backup.is_etcd:
+        metadata, losses = _convert_etcd(backup, snapshot_dir)
+    else:
+        receive_files(backup, snapshot_dir)
+        metadata = describe(snapshot_dir).metadata
+        losses = []
+        check_known(metadata.format)
+
+    for loss in losses:
+        logger.warning("%s", loss)
+
+    return attrs.evolve(store.publish(snapshot_dir, metadata), options=backup.options)
+
+
+def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:
+    """Convert a snapshot of etcd into `directory`; the result is as for `etcd_import.from_etcd`.
+
+    The stream is first copied to a temporary file, because the conversion needs random access.
+    """
+    path = directory / "etcd.db"
+    with storage_errors(path, "write"):
+        with open(path, "xb") as file:
+            while chunk := backup.read(1 << 20):
+                file.write(chunk)
+        metadata_and_losses = etcd_import.from_etcd(path, directory)
+        path.unlink()
+    return metadata_and_losses
