@@ -7,6 +7,7 @@ from simulation.cluster import scenario
 from simulation.journal import DearerLines, DearerUncomparedLines, Lines, UncomparedLines
 
 from dengine_sm import CommitLogError
+from dengine_sm.log._records import Activity, Duty
 from dengine_sm.log._snapshot_manifest import _unpack
 
 both_kinds = pytest.mark.parametrize(
@@ -88,3 +89,26 @@ async def test_an_old_host_awaits_no_checksum_of_a_snapshot_that_a_newer_one_has
     await asyncio.sleep(10)
 
     assert "it needs the upgrade" in str(old.service.failure)
+
+
+async def kill_during_its_turn(host):
+    """Kill a host whose last duty record says that it is taking a snapshot."""
+    saves = Duty(host.machine.snapshot_format, Activity.SAVES)
+    await host.call(lambda node: node._core.snapshotter.turns.log.tell_duty(saves))
+    host.kill()
+
+
+@scenario
+async def test_a_restarted_host_gives_up_the_turn_of_its_killed_process(cluster):
+    first, second = await cluster.start(UncomparedLines, 2)
+    await add_line(first)
+    first.kill()
+    await kill_during_its_turn(second)
+    first.machine = second.machine = DearerUncomparedLines
+
+    first.store.write_blob = refuse_upload
+    await first.start()
+    del first.store.write_blob
+
+    # The second host waits for the first one's snapshot, which must not wait for it in turn.
+    await asyncio.wait_for(second.start(), 40)
