@@ -12,9 +12,15 @@ from etcd_machinery import ask, one_member
 from support.polling import until_async
 
 from dengine_sm import NodeBuilder
-from dengine_sm._base.system.clock import ManualClock
+from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log import _membership
-from dengine_sm.log._records import pack_commands, unpack_commands
+from dengine_sm.log._records import (
+    CLOCKS_DIFFER_MS,
+    Position,
+    RecordDecoder,
+    pack_commands,
+    unpack_commands,
+)
 from dengine_sm.log.store import Member, Place
 from dengine_sm.node._internal import core_of
 
@@ -61,20 +67,15 @@ async def test_a_live_node_answers_without_waiting_for_its_heartbeat(member, mon
             assert not live._watch.call.is_closed
 
 
-async def test_an_old_announcement_is_no_answer_and_a_node_alone_asks_nobody(member, monkeypatch):
+async def test_an_old_announcement_is_no_answer(member, monkeypatch):
     monkeypatch.setattr(_store, "_ANSWER_S", 0.05)
     monkeypatch.setattr(_store, "_MEMBER_TTL_S", 600)
-
-    async def questions():
-        return (await ask(store._range, f"{member.prefix}@records/question".encode())).count
 
     async with member.opened() as store:
         await ask(store.announce, Member("killed", "", 0, 1000))
 
         assert await ask(store.__ask_for_elapsed_ms__, "killed") == 0
-        assert await questions() == 0
         assert await ask(store.__ask_for_elapsed_ms__, "another") == 0
-        assert await questions() == 1
 
 
 @pytest.mark.slow
@@ -114,3 +115,35 @@ async def test_a_record_gets_its_times_after_the_search_for_a_member(member):
         [record] = await ask(store.read, Place())
     assert record.stored_ms >= began_ms + 99
     assert unpack_commands(record)[2] >= 100_099
+
+
+async def test_a_frozen_nodes_record_does_not_undo_the_pause_of_a_lone_start(member):
+    async def append(store, key, elapsed_ms):
+        data = pack_commands(key, (time.time_ns() // 1_000_000, elapsed_ms), [b"command"])
+        await ask(store.append, key, "log", data, Place())
+
+    async with member.opened() as frozen, member.opened() as starting:
+        await append(frozen, 1, 100_000)
+        change, has_thawed = frozen._change, asyncio.Event()
+
+        async def change_late(*operations, **options):
+            await has_thawed.wait()
+            return await change(*operations, **options)
+
+        frozen._change = change_late
+        late = asyncio.create_task(append(frozen, 2, 100_000))
+        await asyncio.sleep(0.5)
+
+        assert await ask(starting.__ask_for_elapsed_ms__, "starting") == 0
+        await append(starting, 3, 100_000)
+        has_thawed.set()
+        await late
+        await append(frozen, 4, 100_500)  # its clock has run on
+
+        records = await ask(starting.read, Place())
+
+    assert [record.tag for record in records] == [1, 3, 2, 4]
+    decoder = RecordDecoder(Position(), 1, 1, "reader", LogClock(ManualClock()), {})
+    decoder.read(records)
+    since_start_ms = records[-1].stored_ms - records[1].stored_ms
+    assert decoder.position.elapsed_ms - 100_000 < since_start_ms + 2 * CLOCKS_DIFFER_MS

@@ -5,7 +5,7 @@ Its keys follow, without the prefix. Words in capitals are placeholders.
     @records/head            the *head key*, which identifies the log
     @records/PAGE/KEY-SIZE   a record
     @records/question        empty; a starting node writes it, and the live nodes then announce
-                             themselves at once
+                             themselves at once. An append that was sent before it fails
     @blobs/ID/NUMBER         a chunk of a snapshot; ID is the revision at which the upload wrote the
                              key `@blob`
     @manifest                the list of the published snapshots
@@ -309,6 +309,7 @@ class EtcdStore:
         self._compacted_s = time.monotonic()
         self._watch = None
         self._lease = 0
+        self._known_revision = 0
         self._announcement: _Announcement | None = None
 
         # A caller that only asks which log there is gives an identity that no log can have.
@@ -389,6 +390,8 @@ class EtcdStore:
         last = response.kvs[0].version - 1
         if last < after.position:
             raise DataLossError(f"it ends at record {last}, before {after.position}")
+
+        self._known_revision = response.header.revision
         return last, response.header.revision
 
     async def _listing(self, page: int, last: int, revision: int) -> list[Any]:
@@ -454,6 +457,7 @@ class EtcdStore:
                 pb.Compare(key=head, result="GREATER", version=max(after.position, page * _PAGE)),
                 pb.Compare(key=head, result="LESS", version=(page + 1) * _PAGE + 1),
             ]
+            conditions.append(self._no_node_has_started())
             puts = _put(path, value), _put(head, self._head_value, prev_kv=True)
             # If a condition fails, other nodes have usually just filled the page. These counts then
             # show that in the same response, and save the four round trips of `_find`.
@@ -483,6 +487,18 @@ class EtcdStore:
             position, page = await self._find(name, page, after)
             if position:
                 return position
+
+    def _no_node_has_started(self) -> Any:
+        """Return the condition that no node has started since this store last read the head key.
+
+        A node that starts while this one is frozen pauses the log's clock. A record with times from
+        before that start would undo the pause, and leases would end early. Under this condition,
+        such a record is not stored, and `append` sends it again with the present times.
+        """
+        limit = self._known_revision + 1
+        return pb.Compare(
+            key=self._root + _QUESTION, target="MOD", result="LESS", mod_revision=limit
+        )
 
     def use_clock(self, wall_ms: Callable[[], int]) -> None:
         """Take the time of each record from the node, because etcd has no clock to tell it."""
@@ -761,21 +777,20 @@ class EtcdStore:
         The times in `members` are up to seconds old. A node that started from them would pause the
         log's clock with its first write. A record that arrives late undoes such a pause, and leases
         would then end early.
-        """
-        if not await self._announcements_of_others(node):
-            return 0
 
+        A node that seems to be alone asks too, for the sake of `_no_node_has_started`.
+        """
         asked_at = await self._set(self._root + _QUESTION, b"")
         deadline_s = time.monotonic() + _ANSWER_S
         while time.monotonic() < deadline_s:
-            await asyncio.sleep(_ANSWER_POLL_S)
             entries = await self._announcements_of_others(node, since=asked_at)
             answers = [_member(entry) for entry in entries if entry.mod_revision > asked_at]
             if answers or not entries:
                 return max((member.elapsed_ms for member in answers), default=0)
+            await asyncio.sleep(_ANSWER_POLL_S)
         return 0
 
-    async def _announcements_of_others(self, node: str, since: int = 0) -> Entries:
+    async def _announcements_of_others(self, node: str, since: int) -> Entries:
         start = self._root + b"members/"
         entries = (await self._range(start, _end(start), since=since)).kvs
         return [entry for entry in entries if _member(entry).name != node]
