@@ -24,6 +24,7 @@ DATA = ROOT / "benchmarks/ratios.csv"
 FIGURES = ROOT / "benchmarks/figures.json"
 _PAGES = (
     "README.md",
+    "benchmarks/README.md",
     "docs/benchmarks.md",
     "docs/operate/peers.md",
     "docs/plugins/coming-from-d-engine.md",

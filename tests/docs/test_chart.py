@@ -8,10 +8,16 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 chart = runpy.run_path(str(BENCHMARKS / "chart.py"))
 
 
+def generated(rows, figures):
+    """Return the text of each generated file, by its path in the repository."""
+    texts = chart["generated"](rows, figures)
+    return {path.relative_to(BENCHMARKS.parent).as_posix(): text for path, text in texts.items()}
+
+
 def test_the_chart_and_the_tables_match_the_data():
     texts = chart["generated"](chart["read_rows"](), chart["read_figures"]())
 
-    stale = [path.name for path, text in texts.items() if path.read_text("utf-8") != text]
+    stale = [path for path, text in texts.items() if path.read_text("utf-8") != text]
 
     assert stale == [], "run `python -m benchmarks.chart`"
 
@@ -51,11 +57,11 @@ def test_the_output_of_a_benchmark_is_entered(capsys):
     unknown = chart["enter"](rows, {}, capsys.readouterr().out, "9.9")
 
     assert unknown == ["no such row"]
-    texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
-    assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["benchmarks.md"]
+    texts = generated(rows, {})
+    assert "| 1,234/s | peer 1.0 | 0.25 (0.25 to 0.25) | 9.9 |" in texts["docs/benchmarks.md"]
     assert "worker: 1,234 writes/s, 0.25 times the rate of peer 1.0.\n" in texts["README.md"]
-    assert "bookings, 1 worker: 0.25" in texts["ratios.svg"]
-    assert ">0.25</text>" in texts["ratios.svg"]
+    assert "bookings, 1 worker: 0.25" in texts["docs/ratios.svg"]
+    assert ">0.25</text>" in texts["docs/ratios.svg"]
 
 
 def test_a_small_rate_keeps_its_digits(capsys):
@@ -65,7 +71,7 @@ def test_a_small_rate_keeps_its_digits(capsys):
 
     chart["enter"](rows, {}, capsys.readouterr().out, "9.9")
 
-    page = chart["generated"](rows, {})[BENCHMARKS.parent / "docs/benchmarks.md"]
+    page = generated(rows, {})["docs/benchmarks.md"]
     assert "| sum over all rows | 1.25/s | peer |" in page
 
 
@@ -74,8 +80,8 @@ def test_a_count_is_entered():
 
     chart["enter"](rows, {}, "an idle host: connections      count 7\n", "9.9")
 
-    texts = {path.name: text for path, text in chart["generated"](rows, {}).items()}
-    assert "| connections | 7 | 9.9 |" in texts["benchmarks.md"]
+    texts = generated(rows, {})
+    assert "| connections | 7 | 9.9 |" in texts["benchmarks/README.md"]
 
 
 def test_a_reported_row_replaces_the_one_with_its_name(capsys):
@@ -85,8 +91,7 @@ def test_a_reported_row_replaces_the_one_with_its_name(capsys):
 
     chart["enter"]([], figures, capsys.readouterr().out, "9.9")
 
-    generated = chart["generated"](chart["read_rows"](), figures)
-    page = {path.name: text for path, text in generated.items()}["benchmarks.md"]
+    page = generated(chart["read_rows"](), figures)["benchmarks/README.md"]
     head = "| Backend | Load | Release |\n|---|---:|---:|\n"
     assert head + "| a | 2,000/s | 9.9 |\n| b | 1/s | 0.1 |\n" in page
     assert chart["of_other_releases"]([], figures, "9.9") == ["backends"]
@@ -99,7 +104,9 @@ def test_the_figures_of_other_releases_are_dropped():
 
     chart["drop_other_releases"](rows, figures, "9.9")
 
-    page = chart["generated"](rows, figures)[BENCHMARKS.parent / "docs/benchmarks.md"]
-    shown = re.findall(r"(?m)^\|.*\d.*", page)
+    texts = generated(rows, figures)
+    pages = texts["docs/benchmarks.md"] + texts["benchmarks/README.md"]
+    regions = "".join(re.findall(r"(?s)<!-- (?:ratios|figures):.*?<!-- end -->", pages))
+    shown = re.findall(r"(?m)^\|.*\d.*", regions)
     assert shown == ["| 300 | 2 |", "| connections | 7 |"]
-    assert re.findall(r"\*Release (.*)\*", page) == ["9.9", "9.9"]
+    assert re.findall(r"\*Release (.*)\*", regions) == ["9.9", "9.9"]

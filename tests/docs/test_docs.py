@@ -23,6 +23,7 @@ from support.variants import short_checks, usually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES += [ROOT / "benchmarks/README.md", ROOT / "tests/README.md"]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
 UPGRADE_PAGE = ROOT / "docs/upgrade.md"
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
