@@ -87,7 +87,17 @@ class QueryError(DEngineError):
 
 
 class UnsupportedError(DEngineError):
-    """The state machine does not have the capability that a call needs; nothing was done."""
+    """The state machine does not have the capability that a call needs; nothing was done.
+
+    Of a custom state machine, `query_bytes` needs `SupportsQueries`, and `scan` needs
+    `SupportsScan`. `dengine-sm user` needs `SupportsUsers`; without that, log in with the root
+    token. Transactions, leases, locks and watches of keys need a key-value machine, and a node's
+    `execute` and `query` need a `Machine`. Snapshots, backups, restores, the history and clusters
+    work for every machine.
+
+    A client raises `ClientError` instead, with the code `UNIMPLEMENTED`, or `NOT_FOUND` for the
+    queries and jobs of a `Machine`.
+    """
 
 
 class StorageError(DEngineError):

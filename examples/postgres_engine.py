@@ -1,7 +1,16 @@
 """A storage engine on a PostgreSQL server, with one table for each state.
 
 It needs `pip install "psycopg[binary]"`, and a role with the `CREATE` privilege on its schema.
-docs/plugins/write-an-engine.md shows how to register and test it. A node selects it with:
+Register it in your project's pyproject.toml:
+
+    [project.entry-points.dengine_sm]
+    postgres = "postgres_engine"
+
+Test it on a scratch database, because the kit creates and destroys hundreds of states:
+
+    dengine-sm conformance postgres --option "dsn=host=127.0.0.1 dbname=scratch"
+
+A node selects it with:
 
     [state_machine]
     backend = "postgres"

@@ -163,7 +163,7 @@ def test_the_extras_need_no_index_and_the_wheel_has_every_file(user, tmp_path):
 def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     readme = (ROOT / "README.md").read_text()
     blocks = re.findall(r"```\w+\n(.*?)```", readme, re.S)
-    shop, commands, _tested_with_the_peers_guide, wallet, project, refusal, finding = blocks
+    commands, wallet, project, refusal, finding, shop, _tested_with_the_peers_guide = blocks
     install, configure, kit, run, put = commands.splitlines()
     (tmp_path / "shop.py").write_text(shop)
     (tmp_path / "my-wallet").mkdir()
@@ -174,7 +174,6 @@ def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
     user.link(EXTRAS["conformance"] + bindings)
 
     user.in_clone(install)
-    assert [user.run("python -W error shop.py") for _ in range(2)] == ["2", "4"]
     user.run(configure)
 
     assert "1 passed" in user.run(f"{SHORT_KIT} {kit}")
@@ -185,6 +184,8 @@ def test_every_block_of_the_readme_runs_in_its_order(user, tmp_path):
         check_the_finding(user, finding)
         assert user.run("dengine-sm get greeting") == "hello"
     assert list(tmp_path.glob("dengine-data/*/MANIFEST-*"))
+
+    assert [user.run("python -W error shop.py") for _ in range(2)] == ["2", "4"]
 
 
 def check_the_refusal(user, console, mistake):

@@ -125,7 +125,7 @@ class _Follower:
                     self._backlog.refill(field)
             if not copy.has_warning_column:
                 self._upgrade()
-            logger.info("resuming at position %d", copy.position)
+            logger.info("resuming at log index %d", copy.position)
 
     def _upgrade(self) -> None:
         """Take over a copy that release 0.10.0 has written.
@@ -294,7 +294,7 @@ class _Follower:
         )
         self._has_rows = True
         self._erasure = None
-        logger.info("copied the state at position %d", self._copy.position)
+        logger.info("copied the state at log index %d", self._copy.position)
 
     def _erase(self) -> str:
         """Continue erasing old values if that is needed; return what it waits for, if anything."""

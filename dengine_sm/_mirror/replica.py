@@ -77,7 +77,7 @@ def batches(source: Source, start: LogId) -> Iterator[tuple[list[Entry], float]]
             entries += block
             size_bytes += sum(map(len, block.payloads))
             if size_bytes >= _BATCH_BYTES:
-                progress.info("reading the log: at position %d", block.last_id.index)
+                progress.info("reading the log: at log index %d", block.last_id.index)
                 yield entries, 0
                 entries = []
                 size_bytes = 0

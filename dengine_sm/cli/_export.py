@@ -53,9 +53,10 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     code is not needed. A key-value store becomes the table `keys`. An earlier export in FILE is
     replaced when the new one is complete.
 
-    The table `_export` has the machine, its version, the position and the time. The table `keys`
-    has `key`, `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise BLOB. The page
-    "Tables in SQL" of the reference describes the other tables. For a live copy, see `mirror`.
+    The table `_export` has the machine, its version, the log index as `position`, and the time. The
+    table `keys` has `key`, `value` and `ttl_ms`; bytes are TEXT if they are UTF-8, and otherwise
+    BLOB. The page "Tables in SQL" of the reference describes the other tables. For a live copy, see
+    `mirror`.
 
     Secrets are masked. Only its owner can read the file, and it replaces no file except an earlier
     export. A name that promises another format, such as `.csv`, is refused. On a server, it needs
@@ -83,7 +84,7 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     print_result(
         as_json,
         {"file": name, "last_applied": index, "tables": tables},
-        f"{name}: position {index}, tables: {len(tables)}, rows: {sum(tables.values())}",
+        f"{name}: log index {index}, tables: {len(tables)}, rows: {sum(tables.values())}",
     )
 
 

@@ -389,10 +389,10 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
 
         unit = "rows" if "rows" in facts else "bytes"
         if not head:
-            head = f"POSITION  {'TIME':29}  {unit.upper():>7}  CALLS"
+            head = f"LOG INDEX  {'TIME':29}  {unit.upper():>7}  CALLS"
             click.echo(head)
 
-        start = f"{index:>8}  {time:29}  {facts[unit]:>7}"
+        start = f"{index:>9}  {time:29}  {facts[unit]:>7}"
         for line in [*_lines(facts)] or ["(upkeep)" if unit == "rows" else ""]:
             click.echo(f"{start}  {inputs.printable(line)}".rstrip())
             start = " " * len(start)
@@ -400,7 +400,7 @@ def _print(found: Iterable[Found], zone: tzinfo | None, as_json: bool) -> None:
     if index is None:
         _note("no commit matches")
     elif not as_json:
-        _note(f"the state before commit {index} is at position {index - 1}")
+        _note(f"the state before commit {index} is at log index {index - 1}")
 
 
 def _lines(facts: Json) -> Iterator[str]:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 GROUPS: dict[str, dict[str, tuple[str, str]]] = {
-    "Plugins": {
+    "Use, test and write a plugin": {
         "backends": ("_plugins", "List the installed backends, logs and backup targets."),
         "check": ("_plugins", "Check a plugin, as a node does before it starts."),
         "conformance": ("_conformance", "Run the conformance kit on a plugin or an application."),
-        "new": ("_new", "Start a project: an application or a plugin."),
+        "run": ("_run", "Run a node on the backend that you name."),
+        "new": ("_new", "Start a project: a plugin or an application."),
     },
-    "Run a node": {
-        "run": ("_run", "Run a node."),
+    "Operate a node": {
         "config": ("_config", "Check a configuration, or show what is in effect."),
         "cluster": ("_cluster", "Try a cluster on this host, or seed one with data."),
         "status": ("_status", "Describe a node, or the data of a stopped one."),

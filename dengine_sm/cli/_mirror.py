@@ -54,8 +54,8 @@ def mirror(
     in SQL" of the reference describes the tables. Secrets are masked. A mirror needs none of the
     application's code, and the service never waits for it.
 
-    It prints its position when it has caught up, and runs until SIGTERM or Ctrl-C. It resumes after
-    a restart, and retries while either side is unreachable. With --json, its log is JSON too.
+    It prints its log index when it has caught up, and runs until SIGTERM or Ctrl-C. It resumes
+    after a restart, and retries while either side is unreachable. With --json, its log is JSON too.
 
     The file or schema has to be new, empty, or an earlier mirror. You may then add indexes, views
     and grants; the mirror never drops them, and names one that is in its way. The column
@@ -76,7 +76,7 @@ def mirror(
         for index, waits_for, _ in _paced(_logged(reports, limit_s), limit_s):
             if not (waits_for or has_caught_up):
                 has_caught_up = True
-                print_result(as_json, {"position": index}, f"the mirror is at position {index}")
+                print_result(as_json, {"position": index}, f"the mirror is at log index {index}")
                 if once:
                     return
             # A signal has arrived, but its `KeyboardInterrupt` has not ended the loop. A finalizer
@@ -140,7 +140,7 @@ def _logged(reports: Iterator[Report], limit_s: float) -> Iterator[Report]:
         if report.waits_for and report.waits_for != waits_for:
             logger.warning("waiting for %s", report.waits_for)
         elif waits_for and not report.waits_for:
-            logger.info("up to date again, at position %d", report.position)
+            logger.info("up to date again, at log index %d", report.position)
 
         waits_for = report.waits_for
         yield report

@@ -19,7 +19,7 @@ _OUT_OF_REACH = [
     "backup files, earlier backup targets, old versions in a bucket, and its replicas",
     "exports, restored directories, and what the application has logged",
     "directories and logs that you have left after a 'move' or a restore",
-    "mirrors, until their table _mirror has this position or a later one, with the status "
+    "mirrors, until their table _mirror has this log index or a later one, with the status "
     "'following' and no warning",
     "what is still state, such as the arguments in 'timers list' and 'tasks list'",
     "blocks that the file system or the disk has not overwritten yet",
@@ -97,7 +97,7 @@ def purge(ask: Ask, as_json: bool, yes: bool) -> None:
 
     not_reached = [f"{name} in the data directory" for name in response.others]
     not_reached += elsewhere + _OUT_OF_REACH
-    text = f"the history now begins at position {response.index}. A purge cannot reach:"
+    text = f"the history now begins at log index {response.index}. A purge cannot reach:"
     facts = {"position": response.index, "not_reached": not_reached}
     print_result(as_json, facts, "\n  ".join([text, *not_reached]))
 

@@ -243,7 +243,7 @@ class StoreSpace:
         if count <= len(published) and published[count - 1].position.sequence > self._freed_to:
             await self._keep_only(published[:count])
             if count < len(published):
-                text = "%s: the history before position %d is not retained, and was deleted"
+                text = "%s: the history before log index %d is not retained, and was deleted"
                 logger.info(text, self._client.store.name, published[count - 1].position.index)
             return
 

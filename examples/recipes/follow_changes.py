@@ -4,6 +4,14 @@ Run a worker that changes a price, and a follower:
 
     python follow_changes.py data/
     python follow_changes.py data/ copy.sqlite
+
+If the two sides disagree after a restore, `pull` raises `Rejected` with the number and the tag of
+the last confirmed change, and the follower stops:
+
+- If the machine was restored, delete the table's rows after that change. The follower copies those
+  again that the restore has kept.
+- If the database was restored, the outbox no longer has the missing changes. To accept the gap,
+  insert a row with that number and tag.
 """
 
 import random

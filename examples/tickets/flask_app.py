@@ -1,4 +1,8 @@
-"""The booking in Flask. `gunicorn_conf.py` shows how to run it."""
+"""The booking in Flask. `gunicorn_conf.py` shows how to run it.
+
+Under `flask run --debug`, call `serve()` only if `werkzeug.serving.is_running_from_reloader()`.
+Otherwise the process that watches your files serves too, with outdated code.
+"""
 
 from flask import Flask, request
 from flask.typing import ResponseReturnValue

@@ -93,7 +93,7 @@ def commits(data, *words):
 def lines(data, *words):
     """Return the column of calls."""
     result = cli("history", "--target", data, *words)
-    return [line[50:] for line in result.stdout.splitlines()[1:]]
+    return [line[51:] for line in result.stdout.splitlines()[1:]]
 
 
 @pytest.fixture

@@ -235,7 +235,7 @@ def test_a_backup_with_a_gap_lists_the_commits_after_it(aged, monkeypatch, caplo
 
     expected = [commit for commit in whole if commit["position"] > snapshots[1]]
     assert expected == [*map(json.loads, observed.stdout.splitlines())]
-    assert f"before position {snapshots[1]} is left out" in caplog.text + observed.stderr
+    assert f"before log index {snapshots[1]} is left out" in caplog.text + observed.stderr
 
 
 @pytest.mark.slow

@@ -296,8 +296,15 @@ def test_the_help_shows_one_spelling_and_every_command_in_a_group():
             words
         )
         assert words[0] in _index.MODULES
-    listed = cli("--help").stdout
-    assert listed.index("Plugins:\n  backends") < listed.index("Run a node:")
+
+
+def test_the_help_begins_with_the_commands_for_a_plugin():
+    after_options = cli("--help").stdout.partition("Show this message and exit.\n\n")[2]
+
+    title, *lines = after_options.partition("\n\n")[0].splitlines()
+
+    assert title == "Use, test and write a plugin:"
+    assert [line.split()[0] for line in lines] == ["backends", "check", "conformance", "run", "new"]
 
 
 @pytest.mark.slow

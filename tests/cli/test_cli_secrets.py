@@ -325,7 +325,7 @@ async def test_a_time_says_which_commits_a_clock_that_was_ahead_leaves_out(
             clock.advance(60)
             clock.set_wall(clock.wall_ms() + jump_s * 1000)
             await node.execute(counter.add)
-        text = f"positions {last + 1} to {node.status().last_applied.index} are left out"
+        text = f"log indexes {last + 1} to {node.status().last_applied.index} are left out"
     until = at(start + 150_000)
 
     said = cli("history", "--target", tmp_path, "--until", until.isoformat()).stderr

@@ -545,7 +545,7 @@ def test_a_restore_into_a_new_log_lists_steps_that_retire_the_old_one(data, url,
     ]
 
     assert [text for text in outputs if seal not in text or mirror not in text] == []
-    for step, expected in [(seal, "is sealed"), (f"{mirror} --once", "is at position")]:
+    for step, expected in [(seal, "is sealed"), (f"{mirror} --once", "is at log index")]:
         assert expected in cli(*(values.get(word, word) for word in step.split())).stdout
 
 

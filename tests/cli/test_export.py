@@ -253,7 +253,7 @@ def test_values_that_await_a_converter_need_the_code():
     refused = export("--at", at, code=3)
 
     assert (
-        "users: at this position, values of version 1 are still being converted" in refused.stderr
+        "users: at this log index, values of version 1 are still being converted" in refused.stderr
     )
     assert [*Path().glob("out*")] == []
     assert dump("users", "--at", at, "--machine", "second.py:Site")[1]["value"]["age"] == 11

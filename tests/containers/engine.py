@@ -108,7 +108,7 @@ class Reader(Shell):
     def build_shop(self):
         heading = "Run your application"
         readme = (ROOT / "README.md").read_text()
-        shop = re.search(r"```python\n(.*?)^with connect", readme, re.S | re.M)[1]
+        shop = re.search(r"```python\n([^`]*?)^with connect", readme, re.S | re.M)[1]
 
         folder = self.directory / "shop"
         folder.mkdir()

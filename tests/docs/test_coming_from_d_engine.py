@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import shutil
 import sys
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from dengine_sm.kv import Engine, View
 ROOT = Path(__file__).parents[2]
 GUIDES = ROOT / "docs/plugins"
 PAGE = (GUIDES / "coming-from-d-engine.md").read_text()
+EXAMPLE = ROOT / "examples/total.py"
 PROGRAMS = Path(sys.executable).parent
 
 
@@ -28,11 +30,15 @@ def methods_of(cls: type) -> set[str]:
     }
 
 
-@pytest.mark.slow
-def test_the_code_of_the_page_runs(tmp_path):
+def test_the_example_has_the_class_of_the_guide():
     total = re.findall(r"```python\n(.*?)```", (GUIDES / "twenty-methods.md").read_text(), re.S)[0]
-    blocks = re.findall(r"```py\n(.*?)```", PAGE, re.S)
-    (tmp_path / "total.py").write_text("\n".join([total, *blocks]))
+
+    assert total[total.index("class Total") :] in EXAMPLE.read_text()
+
+
+@pytest.mark.slow
+def test_the_example_of_the_page_runs(tmp_path):
+    shutil.copy(EXAMPLE, tmp_path)
     shell = Shell(tmp_path, PROGRAMS)
 
     assert "2 passed" in shell.run("pytest -p no:asyncio -W error total.py")

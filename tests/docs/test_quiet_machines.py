@@ -17,7 +17,7 @@ GUIDE = "docs/plugins/write-a-state-machine.md"
     [
         ("README.md", "Wallet", b"5"),
         (GUIDE, "Wallet", b"5"),
-        (GUIDE, "Till", b'{"request_id": "a", "cents": 5}'),
+        ("examples/till.py", "Till", b'{"request_id": "a", "cents": 5}'),
         ("dengine_sm/cli/templates/new/custom.py.tmpl", "Notes", b"put a tea"),
         ("examples/dengine-sm-sql/dengine_sm_sql.py", "Database", b"CREATE TABLE t (x)"),
     ],

@@ -77,7 +77,7 @@ async def until_stopped(node):
 
 @pytest.mark.parametrize("error", ERRORS)
 async def test_a_key_value_node_stops_and_so_does_its_replay(error, tmp_path, fail_writes, caplog):
-    expected = "ran out while applying the entry at position 2; raise the process's limit"
+    expected = "ran out while applying the entry at log index 2; raise the process's limit"
     node = node_on(tmp_path, "journal")
     await node.start()
     await node.propose(encode_command(Put(b"small", b"")))
@@ -102,7 +102,7 @@ async def test_a_start_with_enough_memory_applies_the_chunk(tmp_path, fail_write
     node = node_on(tmp_path, "journal")
     await node.start()
     fail_writes(MemoryError)
-    with pytest.raises(ProposalOutcomeUnknown, match="the entries at positions 1 to 3"):
+    with pytest.raises(ProposalOutcomeUnknown, match="the entries at log indexes 1 to 3"):
         await node.propose_many(commands)
     await until_stopped(node)
     monkeypatch.undo()
@@ -119,7 +119,7 @@ async def test_a_panic_in_a_preparation_names_the_entry(tmp_path, monkeypatch):
     node = node_on(tmp_path)
     await node.start()
 
-    with pytest.raises(ProposalOutcomeUnknown, match=r"memory ran out while .* at position 1;"):
+    with pytest.raises(ProposalOutcomeUnknown, match=r"memory ran out while .* at log index 1;"):
         await node.propose(encode_command(Put(b"key", b"")))
     await until_stopped(node)
 
@@ -129,7 +129,7 @@ async def test_a_machine_class_stops_and_so_does_its_replay(tmp_path, fail_write
     node = node_of(Inventory, tmp_path, backend="sqlite")
     await node.start()
     index = application_of(node).last_applied().index + 1
-    expected = f"memory ran out while applying the entry at position {index};"
+    expected = f"memory ran out while applying the entry at log index {index};"
     fail_writes(MemoryError)
 
     with pytest.raises(ProposalOutcomeUnknown, match=expected):
@@ -163,7 +163,7 @@ class TwentyMethods(InMemory):
 
 @pytest.mark.parametrize("machine", [FourMethods, TwentyMethods])
 async def test_a_custom_machine_stops_and_so_does_its_replay(machine, tmp_path, caplog):
-    expected = "memory ran out: the state machine .* MemoryError.* the entry at position 1"
+    expected = "memory ran out: the state machine .* MemoryError.* the entry at log index 1"
     node = node_of(machine, tmp_path)
     await node.start()
 
@@ -256,7 +256,7 @@ def test_a_process_ends_although_its_state_holds_all_memory(tmp_path):
     *codec_lines, last = done.stdout.splitlines()
     assert codec_lines == ["refused", "refused"], done.stderr
     assert "memory ran out" in last
-    assert "the entry at position 2" in last
+    assert "the entry at log index 2" in last
 
 
 ROOM_ONLY_TO_DECODE = """

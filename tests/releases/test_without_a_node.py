@@ -16,8 +16,10 @@ from dengine_sm.config import NodeSection
 from dengine_sm.errors import CorruptionError, StorageError, StorageFormatError
 from dengine_sm.plugin_support import read_application
 
-PAGE = Path(__file__).parents[2] / "docs/upgrade.md"
-READ_APPLICATION, READ_KEYS, CONVERT_FILE = re.findall(r"(?s)```py\n(.*?)```", PAGE.read_text())
+ROOT = Path(__file__).parents[2]
+[READ_APPLICATION] = re.findall(r"(?s)```py\n(.*?)```", (ROOT / "docs/upgrade.md").read_text())
+READ_KEYS = (ROOT / "examples/upgrade/read_keys.py").read_text()
+CONVERT_FILE = (ROOT / "examples/upgrade/convert_file.py").read_text()
 
 WRITE_NOTES = """
 import asyncio
@@ -100,7 +102,7 @@ async def create_node():
 
 
 def loaded_keys():
-    """Load the file that the page's program has written into a new node; return its keys."""
+    """Load the file that `read_keys.py` has written into a new node; return its keys."""
     asyncio.run(create_node())
     cli("load", "keys.jsonl", "--target", "new")
     lines = map(json.loads, cli("dump", "--target", "new").stdout.splitlines())

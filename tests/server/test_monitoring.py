@@ -178,7 +178,7 @@ async def test_the_status_page_shows_a_replay_that_differs(tmp_path: Path) -> No
     async with edited, serving(Monitoring(edited)) as port:
         shown = await page_in_browser(f"http://127.0.0.1:{port}/", tmp_path)
 
-    assert "the replay of the entry at position 1 gave another answer" in shown
+    assert "the replay of the entry at log index 1 gave another answer" in shown
 
 
 async def test_probes_may_have_a_query_and_need_no_login(tmp_path: Path) -> None:

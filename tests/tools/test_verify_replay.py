@@ -131,7 +131,7 @@ def test_a_changed_rule_a_general_check_and_an_exception_fail_it(where):
     assert dearer["difference"]["last"] < refund
     assert "raise the number in snapshot_format" in dearer["problem"]
     assert (picky["difference"]["first"], picky["difference"]["last"]) == (refund, refund)
-    entry = rf"(the entry at position|of which it held) {refund} "  # alone in its chunk, or not
+    entry = rf"(the entry at log index|of which it held) {refund} "  # alone in its chunk, or not
     assert re.search(rf"AttributeError .*tills.py.* {entry}", mistyped["problem"])
 
 

@@ -29,7 +29,7 @@ At: TypeAlias = int | str | datetime
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
-_EXPECTED = "expected a position such as 1234, or a time such as '2030-01-31 14:05' or '10m ago'"
+_EXPECTED = "expected a log index such as 1234, or a time such as '2030-01-31 14:05' or '10m ago'"
 _DAYS = {"YESTERDAY": -1, "TODAY": 0, "": 0, "TOMORROW": 1}
 _ISO_DATE = r"\d{4}-?W\d\d(?:-?\d)?|\d{8}"
 _DATE_FORMATS = ("%Y %m %d", "%d %m %Y", "%m %d %Y", "%d %b %Y", "%b %d %Y", "%d %B %Y", "%B %d %Y")
@@ -63,7 +63,7 @@ class Moment:
     """The time zone in which times are shown; None is the local zone."""
 
     def __str__(self) -> str:
-        return f"position {self.index}" if self.time_ms is None else shown(self.time_ms, self.zone)
+        return f"log index {self.index}" if self.time_ms is None else shown(self.time_ms, self.zone)
 
 
 def shown(time_ms: int, zone: tzinfo | None = None) -> str:

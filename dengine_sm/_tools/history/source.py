@@ -55,9 +55,9 @@ class LogPosition:
     time_ms: int
 
     def shown(self, zone: tzinfo | None = None) -> str:
-        """Return the position and its time as text."""
+        """Return the log index and its time as text."""
         suffix = f" ({shown(self.time_ms, zone)})" if self.time_ms else ""
-        return f"position {self.index}{suffix}"
+        return f"log index {self.index}{suffix}"
 
 
 class Source(Protocol):
@@ -141,9 +141,9 @@ class LogRange:
         if not self.misdated:
             return ""
         return (
-            f"the commits at positions {self.last.index + 1} to {self.last.index + self.misdated} "
-            "are left out, but some may have been made before that time: the clock was ahead. "
-            "To include them, name a position"
+            f"the commits at log indexes {self.last.index + 1} to "
+            f"{self.last.index + self.misdated} are left out, but some may have been made before "
+            "that time: the clock was ahead. To include them, name a log index"
         )
 
     @property
@@ -359,7 +359,7 @@ def _up_to(blocks: Iterator[EntryBlock], last: int) -> Iterator[EntryBlock]:
         yield EntryBlock.of(block[: last + 1 - block.first_index])
         if block.last_id.index >= last:
             return
-    raise PurgedError(f"the log ends before position {last}")
+    raise PurgedError(f"the log ends before log index {last}")
 
 
 @contextmanager

@@ -205,10 +205,10 @@ class _Iterator(_View[T]):
         self._is_iterator = True
 
     def _rest(self) -> Selected:
-        """Return a list of the rows that are left, without using up the view.
+        """Return the rows that a copy of this view would yield; the view still yields them too.
 
-        If the view has been used as an iterator, as with `next`, these are the rows not yet taken.
-        Otherwise they are all rows, even if a loop has gone through them.
+        These are all rows, until `next` or `close` is called on the view. From then on it is used
+        up like an iterator, so they are only the rows not yet taken.
         """
         if not self._is_iterator:
             return self._copy()

@@ -205,18 +205,14 @@ class Origins:
         return self._data[number]
 
     def marked(self, record: object, shape: RecordShape, codec: Codec) -> Any:
-        """Encode a record, and note under the key `ORIGIN` where the record came from.
+        """Encode a record so that it keeps the stored fields that its class or its caller lacks.
 
-        A record that was read from the state gets the number of its stored data, from which the
-        fields that its class lacks are restored later. An argument that an older caller has sent
-        without some fields gets its negated `id`.
+        The key `ORIGIN` tells a later step where to find those fields. Its value is the number of
+        the stored data that the record was read from, or the negated `id` of an argument that an
+        older caller has sent. A record that moves to a place with other unknown fields gets no such
+        key, because its own do not belong there.
 
-        Newer code may have split the class in two, so that two places store different extra fields.
-        A record that moves between such places gets no number, as if the command had constructed
-        it.
-
-        The arguments of a timer or task are an exception, and get no key `ORIGIN`. There, a record
-        that was decoded from stored data gets its missing fields at once.
+        The arguments of a timer or task skip that later step, so they get their fields here.
         """
         data = codec.encode(record)
         noted = self._records.get(id(record))

@@ -119,9 +119,10 @@ class Script:
         return Action(words, Host.look, (reads, takes_snapshot))
 
     def _ask_for(self, growth: Growth, number: int) -> None:
-        """Add queries that read item `number` of a large state, for later comparisons of states.
+        """Make later comparisons of states also query the item that `growth` adds as `number`.
 
-        They are variants of the workload's queries, with a name of that item in one field.
+        The workload's own queries do not name that item. So each new query is one of them, with a
+        field replaced by a name that the item may have.
         """
         for name in growth.names(number):
             self._queries += [field.holding(name) for field in self._query_fields[:12]]

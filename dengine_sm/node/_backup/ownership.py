@@ -217,7 +217,7 @@ def decide(
 
     if seen.foreign_index is not None:
         return _refuse(
-            f"the backup has an entry at position {seen.foreign_index} that is missing here, so "
+            f"the backup has an entry at log index {seen.foreign_index} that is missing here, so "
             "this directory is an older copy, or has lost entries"
         )
 

@@ -58,7 +58,7 @@ DAMAGE = (ObjectMissingError, CorruptionError, SnapshotCorruptionError)
 _OUTLINE = ("branches/", "snapshots/")
 _RETRIES = 4
 _SHOWN_BRANCHES = 5
-_LEFT_OUT = "%s; the history before position %d is left out"
+_LEFT_OUT = "%s; the history before log index %d is left out"
 
 logger = logging.getLogger("dengine_sm.backup")
 
@@ -424,7 +424,7 @@ class InContinuousBackup:
                     yield block
         except LOST as exc:
             self._require_retained(start)
-            exc.args = (f"{exc}; the log is sound up to position {last}",)
+            exc.args = (f"{exc}; the log is sound up to log index {last}",)
             raise
         finally:
             self._downloads.join()

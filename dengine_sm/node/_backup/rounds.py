@@ -330,8 +330,8 @@ class Rounds:
         self._close(writer, gate)
         if writer.is_closed:
             text = (
-                "%s: has all commits up to position %d for the next instance. If that one has "
-                "restored an earlier position, it has not waited, and the rest is lost"
+                "%s: has all commits up to log index %d for the next instance. If that one has "
+                "restored an earlier log index, it has not waited, and the rest is lost"
             )
             logger.warning(text, self.note.target, writer.end)
             with suppress(StorageError):

@@ -236,7 +236,7 @@ class Takeover:
         index = self._last.index
         self._open_branch(fence + 1, note.owner, self._backup.parent_at(index))
         write_note(data_dir, note)
-        text = "%s: is restored up to position %d, and has taken %s over"
+        text = "%s: is restored up to log index %d, and has taken %s over"
         logger.warning(text, data_dir, index, name)
 
     def _is_handed_over(self) -> bool:

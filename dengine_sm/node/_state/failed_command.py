@@ -113,9 +113,9 @@ def locate(
     """
     first = chunk.first_index
     last = chunk.last_id.index
-    place = f"the entry at position {first}"
+    place = f"the entry at log index {first}"
     if first < last:
-        place = f"the entries at positions {first} to {last}"
+        place = f"the entries at log indexes {first} to {last}"
         candidates = [known.index] if known else _entries_in_frames(error)
         if held := [index for index in candidates if first <= index <= last]:
             first = last = held[-1]

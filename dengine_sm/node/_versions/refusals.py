@@ -34,9 +34,9 @@ class WrongStoredStateError(AnswersDifferError):
 
 def replay_difference(recorded: Told) -> str:
     """Describe a replay that has not given the answers with the checksum `recorded`."""
-    what = f"the entry at position {recorded.first}"
+    what = f"the entry at log index {recorded.first}"
     if recorded.first < recorded.last:
-        what = f"one of the entries at positions {recorded.first} to {recorded.last}"
+        what = f"one of the entries at log indexes {recorded.first} to {recorded.last}"
 
     than = f"the node {readable(recorded.node)} gave" if recorded.node else "its caller got"
     return f"the replay of {what} gave another answer than {than}"

@@ -234,7 +234,7 @@ def test_a_survivor_is_salvaged_into_a_new_cluster(peers):
     before = {one: one.stat().st_mtime_ns for one in peers.data(2).rglob("*")}
     (peers.root / "shop.tar").write_text("no backup")
     assert peers.spawn("salvage", *salvage, "--overwrite").wait() == 0, peers.output("salvage")
-    for text in ("up to position", "newest writes may be missing", "Keep the lost hosts off"):
+    for text in ("up to log index", "newest writes may be missing", "Keep the lost hosts off"):
         assert text in peers.output("salvage")
     assert {one: one.stat().st_mtime_ns for one in peers.data(2).rglob("*")} == before
 

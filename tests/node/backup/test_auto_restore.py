@@ -460,8 +460,8 @@ async def test_commits_that_a_moved_directory_has_made_without_its_backup_are_sh
 @pytest.mark.parametrize(
     ("case", "message"),
     [
-        ("older", "an entry at position 2 that is missing here"),
-        ("diverged", "an entry at position 2 that is missing here"),
+        ("older", "an entry at log index 2 that is missing here"),
+        ("diverged", "an entry at log index 2 that is missing here"),
         ("purged", "log does not reach back"),
         ("taken over", "another data directory writes this backup"),
         ("emptied", "has no backup"),

@@ -59,7 +59,7 @@ CASES = {
         own(foreign_index=7),
         {},
         REFUSE,
-        "position 7",
+        "log index 7",
     ),
     "the writer's, purged in an outage": (WRITER, own(has_gap=True), {}, BRANCH, ""),
     "the writer's, out of reach": (WRITER, DOWN, {}, WAIT, "it is down"),

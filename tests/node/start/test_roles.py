@@ -282,5 +282,5 @@ async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_p
     edited = watched(1, Survives.NOTHING, accepts=lambda *_: False)
     role = Role(is_copy=True, original=tmp_path / "original")
 
-    with pytest.raises(StateDivergenceError, match="at position 1 "):
+    with pytest.raises(StateDivergenceError, match="at log index 1 "):
         await quick_node(edited, tmp_path / "copy", role).start()

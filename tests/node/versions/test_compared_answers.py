@@ -78,7 +78,7 @@ async def test_a_host_that_a_command_stops_tells_the_answers_before_it(hosts):
         await old.propose(b"ten")
     await old.stop()
 
-    with pytest.raises(StateDivergenceError, match="positions 1 to 2 "):
+    with pytest.raises(StateDivergenceError, match="log indexes 1 to 2 "):
         await hosts.start("new", Picky)
 
 
@@ -91,7 +91,7 @@ async def test_a_replay_from_a_snapshot_compares_the_commands_just_after_it(host
     await exchange(old)
     await crash(old)
 
-    with pytest.raises(StateDivergenceError, match="position 2 "):
+    with pytest.raises(StateDivergenceError, match="log index 2 "):
         await hosts.start("new", Dearer)
 
 

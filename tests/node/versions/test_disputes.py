@@ -251,7 +251,7 @@ async def test_a_host_that_has_only_replayed_the_commands_stops_only_itself(host
 
     await exchange(service)
 
-    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at log index 1 "):
         await canary.wait_stopped()
     assert (await service.propose(b"1")).value == b"99"
 
@@ -330,7 +330,7 @@ async def test_a_client_logs_the_checksums_of_its_answers_if_no_host_runs(hosts)
     await client.propose(b"100")
     await client.stop()
 
-    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at log index 1 "):
         await hosts.start("host", Dearer)
 
 
@@ -384,7 +384,7 @@ async def test_a_restart_logs_the_checksums_that_a_kill_has_left_out(hosts):
 
     await exchange(await hosts.start("a"))
 
-    with pytest.raises(StateDivergenceError, match="the replay of the entry at position 1 "):
+    with pytest.raises(StateDivergenceError, match="the replay of the entry at log index 1 "):
         await hosts.start("b", Dearer)
 
 

@@ -74,7 +74,7 @@ async def test_the_earlier_code_starts_after_each_refusal(place, survives, membe
 
     for _ in range(2):
         refusal = await place.refusal(new)
-        assert ("entry at position 2 " in str(refusal), refusal.log_id.index) == (True, 2)
+        assert ("entry at log index 2 " in str(refusal), refusal.log_id.index) == (True, 2)
 
     assert not (place.data / DIVERGED).exists()
     assert await place.total(wallet(1, survives)) == 5007
@@ -89,7 +89,7 @@ async def test_the_printed_index_accepts_one_replay_and_no_later_one(place, surv
 
     async with place.node(edited(survives), accept=index) as node:
         assert node.status().snapshot.last_included.index > index
-        assert "position 2 " in node.status().replay_difference
+        assert "log index 2 " in node.status().replay_difference
         await node.propose(b"900")
         await crash(node)
     for file in place.data.glob("state-*/state"):

@@ -161,9 +161,9 @@ def test_the_positions_before_and_after_a_lost_range_can_be_restored(backup, at,
     restore(backup, tmp_path / "before", "--until", at["a"])
     restore(backup, tmp_path / "after", "--since", at["c"])
 
-    assert f"the history before position {at['b']} is left out" in caplog.text
+    assert f"the history before log index {at['b']} is left out" in caplog.text
     assert (lines_in(tmp_path / "all"), lines_in(tmp_path / "all", at=at["b"])) == ("abcd", "ab")
-    assert f"sound up to position {at['a']}" in error and f"--since {at['c']}" in error
+    assert f"sound up to log index {at['a']}" in error and f"--since {at['c']}" in error
     assert (lines_in(tmp_path / "before"), lines_in(tmp_path / "after")) == ("a", "abcd")
 
 
@@ -181,7 +181,7 @@ def test_many_small_ranges_are_read_ahead_in_order_and_none_is_skipped(tmp_path)
 
     assert read() == [*range(1, 201)]
     (backup / (name := layout.range_name(1, 101))).unlink()
-    with pytest.raises(DEngineError, match=f"{name} is missing.* position 100"):
+    with pytest.raises(DEngineError, match=f"{name} is missing.* log index 100"):
         read()
 
 
@@ -202,7 +202,7 @@ def test_objects_that_expire_while_they_are_read_are_no_damage(
     if reader == "restore":
         restore(backup, tmp_path / "data")
     elif reader == "verify":
-        assert f"from position {at['c']}" in cli("verify", "--target", backup).stdout
+        assert f"from log index {at['c']}" in cli("verify", "--target", backup).stdout
     assert lines_in(tmp_path / "data" if reader == "restore" else backup) == "abcd"
 
 

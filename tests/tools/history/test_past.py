@@ -91,7 +91,7 @@ def test_a_moment_outside_the_history_is_refused_with_its_range(tmp_path):
             live.execute(SITE.do, "pass")
             cli("snapshot", "--target", data)
         since = status(data)["history"]
-    reach = f"reaches from position {since['position']} ({since['since']}) to position"
+    reach = f"reaches from log index {since['position']} ({since['since']}) to log index"
 
     for at in (1, 10**6, "1d ago", "2999-01-01"):
         refusal = cli("restore", data, "--until", at, "--target", tmp_path / "new", code=3)

@@ -109,7 +109,7 @@ def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, l
         live.execute(machine.do, "pass")
         begins = json.loads(cli("purge", "--yes", "--json", "--target", data).stdout)["position"]
         assert status()["history"]["position"] == begins > max(states)
-    with pytest.raises(ConfigError, match=f"reaches from position {begins} "):
+    with pytest.raises(ConfigError, match=f"reaches from log index {begins} "):
         connect(machine, config, readonly=True, at=max(states)).query(machine.show, "0")
     with connect(machine, config, readonly=True, at=begins) as past:
         assert past.query(machine.show, SHOWN) == repr(sorted(model.items()))

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 _SALVAGE_STEPS = (
     "Stop all applications and keepers.",
     "Keep the lost hosts off: with their old disks, they are still a majority.",
-    "Run salvage on each surviving host, and take the file with the highest position. Do so for "
+    "Run salvage on each surviving host, and take the file with the highest log index. Do so for "
     "each log of the cluster.",
     "Choose a new URL, with a new secret_file and empty directories. Run 'dengine-sm peers init "
     "NEW_URL' on one host, and copy the secret to the others. In containers, run 'dengine-sm peers "
@@ -333,14 +333,14 @@ def salvage(
     Stop the applications and the keeper first. The command only reads the directory, and needs room
     for a copy of it in TMPDIR, or beside FILE if there is no temporary directory. The newest writes
     may be missing from the backup, because only a majority has them all. It prints the backup's
-    position, and the steps to a new cluster.
+    log index, and the steps to a new cluster.
     """
     from dengine_sm_etcd._peers import salvage as work
 
     peers_options = log_options("peers", location)
     section = state_machine_section(location, machine, backend, options)
     if file == "-":
-        raise click.UsageError("expected a file, because the position goes to standard output")
+        raise click.UsageError("expected a file, because the log index goes to standard output")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the copy is deleted
     try:
@@ -357,5 +357,5 @@ def salvage(
 
     warning = "the newest writes may be missing, even if they were acknowledged"
     facts = {"file": file, "position": position, "warning": warning, "next_steps": _SALVAGE_STEPS}
-    text = f"{file}: has the log up to position {position}\nwarning: {warning}. Next:"
+    text = f"{file}: has all entries up to log index {position}\nwarning: {warning}. Next:"
     _print(as_json, facts, f"{text}\n{_numbered(_SALVAGE_STEPS)}")
