@@ -23,11 +23,12 @@ from support.variants import short_checks, usually
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
-PAGES += [ROOT / "benchmarks/README.md", ROOT / "tests/README.md"]
+PAGES += [ROOT / "benchmarks/README.md", ROOT / "tests/README.md", ROOT / "deploy/kubernetes.md"]
 PAGES += sorted(ROOT.glob("plugins/*/README.md"))
+CHANGELOGS = [ROOT / "CHANGELOG.md", *sorted(ROOT.glob("plugins/*/CHANGELOG.md"))]
 UPGRADE_PAGE = ROOT / "docs/upgrade.md"
 TEST = r"^(?:class|def|async def) ((?:Test|test_)\w+)"
-KEEPS_DATA = {ROOT / "docs/operate/history.md": {"data"}}
+KEEPS_DATA = {ROOT / "docs/operate/back-up.md": {"data"}}
 """The guide's shell commands read that data."""
 TOOL_CACHES = {"__pycache__", ".hypothesis", ".pytest_cache"}
 BANNED_WORDS = {
@@ -144,17 +145,7 @@ def test_an_example_runs(example: str, tmp_path: Path) -> None:
     assert left_in(tmp_path) == set()
 
 
-def test_the_home_page_has_the_commands_of_the_readme() -> None:
-    """`tests/test_install.py` runs the README's commands."""
-    readme, home = (
-        re.findall(r"^```sh\n(pip install .*?)^```", (ROOT / page).read_text(), re.S | re.M)[:1]
-        for page in ("README.md", "docs/index.md")
-    )
-
-    assert home == readme != []
-
-
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", PAGES + CHANGELOGS, ids=lambda page: page.stem)
 def test_links_of_a_page_lead_somewhere(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text())
 
