@@ -1,4 +1,4 @@
-# Three keepers, and an hourly backup of the log `shop`. See docs/operate/containers.md.
+# Three keepers, and an hourly backup of the log `shop`. See kubernetes.md.
 # Change the two images, the name of the log, and the sizes.
 apiVersion: v1
 kind: ConfigMap
@@ -111,7 +111,7 @@ spec:
             fsGroupChangePolicy: OnRootMismatch
             seccompProfile: {type: RuntimeDefault}
           containers:
-            # For a custom state machine, use its image, and add --machine MODULE:CLASS.
+            # For a custom state machine, use its image, and add --backend NAME and any --option K=V.
             - name: backup
               image: registry.example.com/dengine-sm:VERSION
               command:

@@ -163,7 +163,8 @@ class Compose:
         self.until_written()
         self.reader.until_shown(STATUS, "peers remove")
 
-        self.reader.run(*commands("A volume is lost"))
+        _, remove = commands("A member's disk or host is lost")
+        self.reader.run(remove)
         self.reader.until_success(STATUS)
 
     def upgrade(self):
@@ -183,13 +184,12 @@ class Compose:
         return max(self.reader.directory.glob("private/kv-*.tar"))
 
     def salvage(self):
-        for line in commands("A volume is lost", 1):
+        for line in commands("Salvage in Compose"):
             self.reader.run(line)
         return "private/salvaged-kv.tar"
 
     def lose_all_and_restore(self, lost, file):
-        steps = [commands("Restore in Compose", number) for number in range(4)]
-        [stop, start], [status, found], [seed], [up] = steps
+        stop, start, status, found, seed, up = commands("Restore in Compose")
 
         self.wipe(*lost)
         self.reader.run(stop)

@@ -15,7 +15,8 @@ from containers.base_images import ROOT, make_etcd_image, make_python_image
 from support.polling import until
 from support.shell import Shell
 
-GUIDE = (ROOT / "docs/operate/containers.md").read_text()
+PAGES = "docs/operate/containers.md", "docs/operate/when-something-fails.md", "deploy/kubernetes.md"
+GUIDE = "\n".join((ROOT / page).read_text() for page in PAGES)
 COMPOSE = [path] if (path := os.environ.get("DOCKER_COMPOSE")) else ["docker", "compose"]
 NO_EMPTY_LOG = "creating a log is forbidden"
 NO_OUTER_DNS = "--dns 127.0.0.1 --dns-search . --dns-option timeout:1"
@@ -33,7 +34,8 @@ def why_unavailable():
 
 
 def blocks(heading, language="sh"):
-    section = GUIDE.split(f"# {heading}\n")[1].split("\n## ")[0]
+    _, after = GUIDE.split(f"# {heading}\n")
+    section = after.split("\n##")[0]
     found = re.findall(rf"^ *```{language}\n(.*?)^ *```", section, re.S | re.M)
     return [*map(textwrap.dedent, found)]
 
@@ -107,8 +109,8 @@ class Reader(Shell):
 
     def build_shop(self):
         heading = "Run your application"
-        readme = (ROOT / "README.md").read_text()
-        shop = re.search(r"```python\n([^`]*?)^with connect", readme, re.S | re.M)[1]
+        peers = (ROOT / "docs/operate/peers.md").read_text()
+        shop = re.search(r"```py\n([^`]*?)^with connect", peers, re.S | re.M)[1]
 
         folder = self.directory / "shop"
         folder.mkdir()

@@ -154,7 +154,7 @@ class StatefulSet:
 
     def upgrade(self):
         self.text = self.text.replace(":VERSION", ":VERSION.1")
-        self.follow("Upgrade", 1)
+        self.follow("Upgrade on Kubernetes")
 
     def grow(self):
         self.follow("Grow or shrink on Kubernetes", 0)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-GUIDE = Path(__file__).parents[2] / "docs/operate/operate.md"
+GUIDE = Path(__file__).parents[2] / "docs/operate/production.md"
 BEFORE = """
 import functools, queue, sentry_sdk
 from sentry_sdk.transport import Transport

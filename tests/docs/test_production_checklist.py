@@ -420,8 +420,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
         service.wait_for_workers(2)
         assert re.search(r"(?mi)^ready +true", guide.run("status"))
         metrics = {*re.findall(r"(?m)^\w+", service.ask("/metrics"))}
-        alerts = (DOCS / "operate/operate.md").read_text()
-        assert set() < {*re.findall(r"`(dengine_sm_\w+) ==", alerts)} <= metrics
+        assert set() < {*re.findall(r"`(dengine_sm_\w+) ==", CHECKLIST)} <= metrics
         service.step = "deploy"
         with service.ordering(lambda _: service.ask("/pay")):
             service.wait_for_orders()

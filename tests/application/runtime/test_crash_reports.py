@@ -44,7 +44,7 @@ from dengine_sm.server._monitoring import Monitoring
 from dengine_sm.storage._overlay import Overlay
 
 SECOND, MONTH_S = timedelta(seconds=1), 31 * 86400
-GUIDE = Path(__file__).parents[3] / "docs/operate/operate.md"
+GUIDE = Path(__file__).parents[3] / "docs/operate/production.md"
 
 
 def price(plans, name):
