@@ -3,12 +3,15 @@
 import re
 import time
 from datetime import timedelta
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
+from recipes.versions import NewPantry, Pantry
 from support.applications import program
 from support.migrations import deployed, edited
 
+from dengine_sm import Rejected, connect
 from dengine_sm.application._model import periodic
 
 ROOT = Path(__file__).parents[2]
@@ -18,6 +21,26 @@ FORWARDING = """def take_back(self, number: int) -> None:
     @command
     def reclaim(self, job_number: int) -> None:
         number = job_number"""
+OLD_SITE = """
+@dataclass
+class OldUser:
+    bio: str
+    credit: int
+    fax: str = ""
+
+class OldSite(Machine, data_name="Site"):
+    users: Table[int, OldUser]
+
+    @command
+    def put(self, id: int, user: OldUser) -> None:
+        self.users[id] = user
+"""
+PAGE = (ROOT / "docs/applications/deploy.md").read_text()
+
+
+@pytest.fixture(scope="module")
+def guide():
+    return program(*re.findall(r"(?s)```python\n(.*?)```", PAGE), OLD_SITE)
 
 
 def warnings_of(old, new):
@@ -26,18 +49,30 @@ def warnings_of(old, new):
     return deployed(new, scope.commit()).warnings
 
 
-def test_the_deploys_of_the_guide():
-    page = (ROOT / "docs/applications/deploy.md").read_text()
-    guide = program(*re.findall(r"(?s)```python\n(.*?)```", page))
-    guide.data.cleanup()
+def test_the_deploys_of_the_guide(guide):
     site = guide.OldSite()
     site.put(1, guide.OldUser("likes tea", 5))
-    pantry = guide.Pantry()
-    pantry.call_later(timedelta(days=1), guide.Pantry.put, "flour", "2")
+    pantry = Pantry()
+    pantry.call_later(timedelta(days=1), Pantry.put, "flour", "2")
 
     assert warnings_of(site, guide.Site) == []
     assert warnings_of(guide.Site(), guide.Fix) == []
-    assert warnings_of(pantry, guide.NewPantry) == []
+    assert warnings_of(pantry, NewPantry) == []
+
+
+def test_the_guide_edits_a_user_and_refunds_once(guide, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    [script] = re.findall(r"(?s)```py\n(fix = .*?)```", PAGE)
+    names = vars(guide) | {"connect": connect}
+    with connect(guide.OldSite, "data/") as site, site.serve():
+        site.execute(guide.OldSite.put, 1, guide.OldUser("likes tea", 5, "555-0100"))
+    with connect(guide.Site, "data/") as site, site.serve():
+        assert site.query(guide.Site.user, 1) == guide.User("likes tea", Decimal(5))
+
+    exec(script, names)
+
+    with pytest.raises(Rejected, match="user 1 has 15"):
+        exec(script, names)
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 import csv
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -13,10 +14,11 @@ from pathlib import Path
 import pytest
 from recipes import import_csv
 from recipes.import_csv import Books, Payment, import_file
+from support.shell import Shell
 
 from dengine_sm import CodeNotDeployed, Machine, Table, connect, query
 
-PAGE = Path(__file__).parents[2] / "docs/applications/import.md"
+PAGE = Path(__file__).parents[2] / "docs/applications/sql.md"
 HEADER = "id,customer,day,amount\n"
 KILLED = """
 import os, signal, sys, import_csv
@@ -72,6 +74,19 @@ def test_the_file_of_the_page_gives_its_output(books, file, capsys, encoding, de
         assert err + out == blocks["console"].partition("\n")[2]
 
     assert books.query(Audited.stored) == {1: Payment("Zoë", date(2030, 1, 31), Decimal("12.5"))}
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("sqlite3"), reason="needs the sqlite3 shell")
+def test_the_commands_of_the_page_write_the_file_back(books, file, tmp_path):
+    *_, commands = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text("utf-8"), re.S | re.M)
+    file.write_text(f'{HEADER}1,"Lee, Ann",2030-01-31,12.50\n')
+    import_file(books, file)
+
+    for line in commands.splitlines():
+        Shell(tmp_path, Path(sys.executable).parent).run(line)
+
+    assert (tmp_path / "out.csv").read_text() == file.read_text()
 
 
 def test_nothing_is_guessed(books, file, capsys):

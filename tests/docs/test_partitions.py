@@ -1,5 +1,6 @@
 """The recipe for partitions refuses a wrong count, and makes each transfer once through kills."""
 
+import os
 import re
 import shutil
 import zlib
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
 from recipes.partitions import Partitions
+from support.applications import program
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
@@ -18,6 +20,7 @@ from support.variants import usually
 from dengine_sm import ConfigError, DataLossError, connect
 
 RECIPES = Path(__file__).parents[2] / "examples/recipes"
+DOCS = Path(__file__).parents[2] / "docs"
 ACCOUNTS = "dbea"
 """One key of each of four partitions, in their order."""
 DOWN = re.compile(r"^dengine_sm_up\S* 0", re.M)
@@ -69,6 +72,31 @@ def test_existing_partitions_keep_their_data_and_refuse_a_wrong_count(programs):
     assert not (programs.directory / "data_2").exists()
     with (notes := notes_in(programs.location, 2)).serve(0, 1):
         assert [notes[key].query(b"") for key in "db"] == [b"d", b"b"]
+
+
+SHOP = """
+class Shop(Machine):
+    sold: dict[str, int]
+
+    @command
+    def sell(self, tenant: str, count: int) -> int:
+        self.sold[tenant] = self.sold.get(tenant, 0) + count
+        return self.sold[tenant]
+"""
+
+
+@pytest.mark.slow
+def test_the_code_of_the_page_sells_in_a_partition(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("WORKER", "0")
+    *_, declaration, worker = re.findall(r"(?s)```py\n(.*?)```", (DOCS / "recipes.md").read_text())
+    imports = "from recipes.partitions import Partitions\nfrom dengine_sm import connect"
+
+    page = program(imports, SHOP, declaration, "shops.create()", "tenant = 'd'", worker)
+
+    assert sorted(os.listdir("data")) == [f"shop_{number}" for number in range(4)]
+    with page.shops.serve(0, 4):
+        assert page.shops["d"].execute(page.Shop.sell, "d", 1) == 3
 
 
 def test_a_lost_partition_does_not_start_empty(tmp_path):

@@ -14,11 +14,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from uuid import uuid4
 
+import httpx
 import pytest
-from recipes import batches, follow_changes, one_host, typed_commands
+from recipes import batches, follow_changes, one_host, provider_limits, typed_commands, versions
 from recipes.batches import Billing
 from recipes.follow_changes import Shop, copy_batch, follow
 from recipes.one_host import Lease, lead, publish
+from recipes.provider_limits import Invoices
 from recipes.typed_commands import Release, Reserve, Stadium, reserve, send
 from support.cli import cli
 from support.effort import EFFORT
@@ -34,7 +36,7 @@ KILLS = 2 * EFFORT
 LOGS = ["directory", "postgres"]
 
 
-def statements_of(body, owner=""):
+def statements_of(body):
     """Yield the text of each statement and of each member of a class, without documentation."""
     for node in body:
         for inner in ast.walk(node):
@@ -42,8 +44,8 @@ def statements_of(body, owner=""):
                 inner.body = [one for one in inner.body if not is_constant(one)]
         if isinstance(node, ast.ClassDef):
             members, node.body = node.body, []
-            yield from statements_of(members, node.name)
-        yield f"{owner} {ast.unparse(node)}"
+            yield from statements_of(members)
+        yield ast.unparse(node)
 
 
 def is_constant(statement):
@@ -51,12 +53,13 @@ def is_constant(statement):
 
 
 def test_the_page_prints_the_code_of_the_programs():
-    _, *recipes = PAGE.read_text().split("\n## ")
+    """`test_partitions.py` runs the last section."""
+    _, *recipes, _ = PAGE.read_text().split("\n## ")
     assert len(recipes) == 4
 
     for recipe in recipes:
         (program,) = re.findall(r"\]\((\S+\.py)\)", recipe)
-        code, *_ = re.findall(r"^```python\n(.*?)^```", recipe, re.S | re.M)
+        [code] = re.findall(r"^```py\n(.*?)^```", recipe, re.S | re.M)
         complete = ast.parse((PAGE.parent / program).read_text())
         assert {*statements_of(ast.parse(code).body)} - {*statements_of(complete.body)} == set()
 
@@ -448,3 +451,26 @@ def test_other_commands_run_between_the_batches(tmp_path):
             billing.execute(Billing.open_accounts, {})  # due timers run before any command
             assert sum(billing.query(BillingReport.debts)) == billed
             clock.advance(timedelta(milliseconds=1))
+
+
+@pytest.mark.parametrize(("asked", "delay_s"), [("30", 30), ("86400", 3600), ("tomorrow", 60)])
+def test_a_429_delays_a_task_and_uses_up_no_attempt(tmp_path, monkeypatch, asked, delay_s):
+    answers = [httpx.Response(429, headers={"Retry-After": asked}), *[httpx.Response(503)] * 3]
+    transport = httpx.MockTransport(lambda request: answers.pop(0))
+    provider = httpx.Client(base_url="http://localhost", transport=transport)
+    monkeypatch.setattr(provider_limits, "provider", provider)
+
+    with connect(Invoices, tmp_path) as invoices, sandbox(invoices) as clock:
+        invoices.execute(Invoices.issue, "ada/2030-01")
+        clock.advance(timedelta(seconds=delay_s - 1))
+        assert len(answers) == 3
+
+        clock.advance(timedelta(seconds=10))
+        assert answers == []
+        assert invoices.query(Invoices.unsettled) == ["ada/2030-01"]
+
+
+def test_a_new_version_reads_the_values_of_the_old_one(capsys):
+    versions.main()
+
+    assert capsys.readouterr().out == "2.5\n"

@@ -1,4 +1,4 @@
-"""The guide "Query in SQL", its systemd unit, and real clients of a mirror."""
+"""The section "Query in SQL" of the manual, its systemd unit, and real clients of a mirror."""
 
 import os
 import re
@@ -70,7 +70,7 @@ def test_a_request_lists_its_own_booking(tmp_path):
     service = (ROOT / "docs/applications/web-service.md").read_text()
     for text, name in re.findall(r"^```python\n(# (\w+\.py)\n.*?)^```", service, re.S | re.M):
         (tmp_path / name).write_text(text)
-    examples = "".join(blocks("py")[:2]).replace("timeout(5)", "timeout(120)")
+    examples = blocks("py")[0].replace("timeout(5)", "timeout(120)")
     start = [sys.executable, "-m", "dengine_sm.cli", *blocks("sh")[0].splitlines()[0].split()[1:]]
     script = REQUEST.format(examples=examples, start=start, index=blocks("sql")[0])
 
