@@ -342,7 +342,7 @@ def test_the_name_of_a_mirror_is_free_once_it_is_deleted():
 
 @pytest.mark.slow
 def test_the_commands_of_the_guide_print_what_it_says(tmp_path):
-    text = (Path(__file__).parents[2] / "docs/operate/history.md").read_text()
+    text = (Path(__file__).parents[2] / "docs/operate/back-up.md").read_text()
     Path("shop.py").write_text(re.findall(r"```python\n(.*?)```", text, re.S)[0])
     shell = Shell(tmp_path, Path(sys.executable).parent)
     if shell.run("command -v sqlite3 || true") == "":
