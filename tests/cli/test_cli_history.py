@@ -386,5 +386,5 @@ async def test_a_server_requires_the_role_root_and_shows_no_user(shop, tmp_path)
             for token in (root, "bobs", None)
         ]
 
-    assert [line[50:60] for line in allowed.stdout.splitlines()[2:]] == ["set users", "place(id=7"]
+    assert [line[51:61] for line in allowed.stdout.splitlines()[2:]] == ["set users", "place(id=7"]
     assert [(one.exit_code, one.stdout) for one in refused] == [(5, "")] * 2
