@@ -27,8 +27,6 @@ _PAGES = (
     "benchmarks/README.md",
     "docs/benchmarks.md",
     "docs/operate/peers.md",
-    "docs/plugins/coming-from-d-engine.md",
-    "docs/plugins/use-a-plugin.md",
 )
 _HEADLINE = {
     "custom, 10000 keys: 1 x 32 writers": "A custom state machine on a directory, with 32 threads",
