@@ -1,4 +1,7 @@
-"""Runs the continuous backup of a node in a thread, so that no commit waits for it."""
+"""Runs the continuous backup of a node in a thread, so that no commit waits for it.
+
+To *ship* is to upload to that backup.
+"""
 
 from __future__ import annotations
 
