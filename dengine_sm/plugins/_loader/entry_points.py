@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from functools import partial
 from importlib.metadata import EntryPoint
 from importlib.util import find_spec
-from types import SimpleNamespace
+from types import ModuleType
 from typing import Any, NamedTuple, TypeVar
 
 import attrs
@@ -55,10 +55,6 @@ HOOKS: Mapping[type, _Hook] = {
     BackupBackend: _Hook("dengine_sm_backup_targets", "backup target"),
     CliCommand: _Hook("dengine_sm_commands", "command"),
 }
-_SPECIFICATIONS: Any = SimpleNamespace(
-    **{hook.name: getattr(hooks, hook.name) for hook in HOOKS.values()}
-)
-"""Only the hooks of the module `hooks`, because pluggy inspects every member that it is given."""
 
 
 @attrs.frozen
@@ -135,7 +131,7 @@ def load_plugs(point: EntryPoint, kind: type[Plug]) -> list[Plug]:
 def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
     """Register the plugin of an entry point with pluggy, and return what a hook gives."""
     manager = pluggy.PluginManager(GROUP)
-    manager.add_hookspecs(_SPECIFICATIONS)
+    manager.add_hookspecs(_specifications())
 
     try:
         plugin = point.load()
@@ -158,6 +154,17 @@ def _call_hook(point: EntryPoint, hook: str) -> list[Any]:
             f'write {point.name} = "{point.module}", and install the plugin again',
         )
     return plugs
+
+
+def _specifications() -> ModuleType:
+    """Return a module with only the hooks, because pluggy inspects every name that `dir` lists.
+
+    For any other kind of object, `dir` also lists the members of `object`.
+    """
+    module = ModuleType(hooks.__name__)
+    for hook in HOOKS.values():
+        setattr(module, hook.name, getattr(hooks, hook.name))
+    return module
 
 
 def _skip_annotations(plugin: object) -> None:
