@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from dengine_sm._base.module_digests import MAIN, digest, is_frozen, loaded, modules_of
+from dengine_sm._base.module_digests import MAIN, Loaded, digest, is_frozen, loaded
 
 CLASS = "<class>"
 """The key under which the result of `digests_of` has the digest of the schema."""
@@ -18,19 +18,22 @@ that adds or overrides methods.
 """
 
 
-def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) -> dict[str, str]:
+def digests_of(
+    cls: type, files: Mapping[str, Loaded], schema: str, methods: Iterable[str], defined_at: str
+) -> dict[str, str]:
     """Return a digest of each loaded module that may affect a machine, by module name.
 
     The result also has the keys `CLASS` and `METHODS`.
 
     Args:
         cls: the machine's class.
+        files: the result of `modules_of` for that class.
         schema: a digest of the layout of the machine's data.
         methods: the names of the machine's commands and queries.
         defined_at: the file and line that define the class.
     """
     package = cls.__module__.partition(".")[0]
-    modules = {name: module.digest for name, module in modules_of(cls).items()}
+    modules = {name: file.digest for name, file in files.items()}
 
     # The schema is compared too, because the fields may come from an installed library, whose
     # modules have no digest here. A class in a notebook's cell has no file to compare. Its `id` is
@@ -44,13 +47,13 @@ def digests_of(cls: type, schema: str, methods: Iterable[str], defined_at: str) 
     return modules
 
 
-def replaced_code_loaded_ns(cls: type) -> int | None:
+def replaced_code_loaded_ns(cls: type, files: Mapping[str, Loaded]) -> int | None:
     """Return when a machine's module was loaded, if any file of its code was replaced since.
 
     The result is None if the files still have the loaded code, or if the class has no file.
     """
     own_module = loaded(cls.__module__)
-    is_replaced = any(module.is_replaced() for module in modules_of(cls).values())
+    is_replaced = any(file.is_replaced() for file in files.values())
     return own_module.read_ns if own_module and is_replaced else None
 
 

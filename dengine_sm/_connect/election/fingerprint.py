@@ -9,7 +9,7 @@ from enum import IntEnum
 import attrs
 
 from dengine_sm._adapters import loaded_code
-from dengine_sm._base.module_digests import digest
+from dengine_sm._base.module_digests import digest, modules_of
 from dengine_sm._base.system.boot_time import boot_time_ns
 from dengine_sm._connect.target import Directory
 
@@ -196,7 +196,9 @@ class CodeFingerprint:
 
 def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprint:
     """Return the fingerprint of this process's loaded code and of its configuration."""
-    code = loaded_code.digests_of(machine.cls, machine.schema, machine.methods, machine.defined_at)
+    cls = machine.cls
+    files = modules_of(cls)
+    code = loaded_code.digests_of(cls, files, machine.schema, machine.methods, machine.defined_at)
     modules = code | machine.marks
 
     config = directory.config
@@ -204,7 +206,7 @@ def fingerprint_of(machine: Description, directory: Directory) -> CodeFingerprin
     settings = repr((config, config.server.root_token, config.backup.target)) + machine.options
     has_settings = directory.is_configured or config.backup.target or not config.node.run_tasks
 
-    imported_ns = loaded_code.replaced_code_loaded_ns(machine.cls)
+    imported_ns = loaded_code.replaced_code_loaded_ns(cls, files)
     return CodeFingerprint(
         machine.data_name,
         machine.version,

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from dengine_sm._adapters import loaded_code
 from dengine_sm._base.codec import decode_prefix, encode
+from dengine_sm._base.module_digests import modules_of
 from dengine_sm.application._model.definition import MachineClass
 
 _MOST_NAMED_MODULES = 3
@@ -56,7 +57,9 @@ class DeployedCode:
         if self._connected_modules is not None:
             return self._connected_modules
         machine = self._machine
-        return loaded_code.digests_of(machine, self._schema, machine.operations, machine.defined_at)
+        return loaded_code.digests_of(
+            machine, modules_of(machine), self._schema, machine.operations, machine.defined_at
+        )
 
     def _record_in(self, row: bytes | None) -> _Record:
         if row != (decoded := self._decoded)[0]:

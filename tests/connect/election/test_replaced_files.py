@@ -70,7 +70,8 @@ def test_the_new_code_runs_whichever_worker_connects_first(tmp_path, kind):
 @pytest.mark.parametrize("kind", SOURCES)
 def test_a_module_keeps_its_digest_from_the_import_until_a_reload(tmp_path, monkeypatch, kind):
     def digest():
-        return loaded_code.digests_of(app.App, "", [], "")["late_prices"]
+        files = module_digests.modules_of(app.App)
+        return loaded_code.digests_of(app.App, files, "", [], "")["late_prices"]
 
     (prices := tmp_path / "late_prices.py").write_text("PRICE = 1")
     (tmp_path / "late_app.py").write_text(f"import late_prices\n{SOURCES[kind]}")
@@ -97,7 +98,8 @@ def test_the_file_of_a_plain_class_is_known_to_be_replaced(tmp_path, monkeypatch
         if is_edited:  # the clock of a file system is coarse
             until(lambda: file.write_text("class App: 2") and file.stat().st_ctime_ns > imported_ns)
 
-        observed = loaded_code.digests_of(app.App, "", [], "")["late_plain"]
+        files = module_digests.modules_of(app.App)
+        observed = loaded_code.digests_of(app.App, files, "", [], "")["late_plain"]
 
         assert (observed != loaded_code.digest(file.read_bytes())) == is_edited
         assert loaded_code.loaded("late_plain").is_replaced() == is_edited
