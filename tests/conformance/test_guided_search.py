@@ -177,3 +177,14 @@ def test_shrinking_ends_when_its_steps_are_spent():
     shortened([*range(100)], attempts.append, 2 * (STEPS_OF_AN_ATTEMPT + 50))
 
     assert [*map(len, attempts)] == [50, 50]
+
+
+@pytest.mark.parametrize("detour", ["xx", "xxx"])
+@pytest.mark.parametrize("position", range(9))
+def test_a_thorough_search_removes_steps_that_can_only_go_together(detour, position):
+    needed = "abcdefgh"
+    steps = needed[:position] + detour + needed[position:]
+
+    observed = shortened(steps, lambda fewer: "".join(fewer) == needed, is_thorough=True)
+
+    assert [*needed] == observed

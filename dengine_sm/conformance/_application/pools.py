@@ -3,9 +3,6 @@
 A *small world* is a search that tries many orders of a few calls on a few rows. A *pool* holds the
 few values that the world uses for one name of an argument or field. A call is *accepted* if it
 changes the state, and otherwise *refused*.
-
-`conformance/_commands/variations.py` has similar tables of awkward texts, dates and amounts for
-custom state machines. The tables differ, so consider both when you add a value.
 """
 
 from __future__ import annotations
@@ -22,6 +19,7 @@ from uuid import UUID
 
 from dengine_sm.conformance._application.arguments import Choose
 from dengine_sm.conformance._application.reuse import Known, Values, suits
+from dengine_sm.conformance._commands.awkward_values import AMOUNTS, DAYS, NAME_SUFFIXES
 from dengine_sm.conformance._commands.variations import separators_in
 
 Constants = Sequence[int | float | str]
@@ -38,13 +36,6 @@ _SIZES = 2, 3, 3, 4, 6
 _KINDS_OF_LIKENESS = {"part": 6, "case": 5, "joined": 5, "space": 2, "digits": 1, "symbol": 1}
 """The odds of each way in which two texts resemble each other; see `resembling`."""
 _LONGEST_TEXT = 24
-_EDGES_OF_THE_CALENDAR = [
-    date.fromisoformat(text)
-    for text in ("2023-11-30", "2023-12-31", "2024-01-01", "2024-01-31", "2024-02-29", "2024-12-30")
-]
-"""Ends of months and years, a leap day, and a day in the first week of the next year."""
-_AMOUNTS = [Decimal(text) for text in ("0.01", "0.05", "1", "1.00", "9.99", "100")]
-"""Amounts that leave a remainder when divided, or that are equal but written differently."""
 
 _LEAST_ODDS = 0.005
 """The weight that a source keeps even if all of its values were refused."""
@@ -75,9 +66,7 @@ def resembling(text: str, other: str, kind: str, separator: str) -> list[str]:
         "joined": [joined, joined, text + separator + other, text + separator, separator + text],
         "space": [f"{text} ", f" {text}"],
         "digits": ["1", "01", "2", "10", f"{text}1", f"{text}10"],
-        "symbol": [
-            text + suffix for suffix in ("*", "%", ".", "\u00df", "ss", "\u00e9", "e\u0301")
-        ],
+        "symbol": [text + suffix for suffix in NAME_SUFFIXES],
     }[kind]
 
 
@@ -231,7 +220,7 @@ class Pools:
         elif choice < _AWKWARD_DAY_BELOW and type(drawn) in (date, datetime):
             return self._awkward_day(rng.choice(used or [drawn]))
         elif choice < _AWKWARD_AMOUNT_BELOW and type(drawn) is Decimal:
-            return rng.choice(_AMOUNTS)
+            return rng.choice(AMOUNTS)
         else:
             return None
         return value if _suits(name, value, is_stuck) else None
@@ -242,7 +231,7 @@ class Pools:
         if rng.random() < _CHANCE_OF_NEARBY_DAY and MINYEAR < used.year < MAXYEAR:
             return used + timedelta(days=rng.choice((-1, 1, 1, 2, 7)))
 
-        day = rng.choice(_EDGES_OF_THE_CALENDAR)
+        day = rng.choice(DAYS)
         return used.replace(day.year, day.month, day.day)
 
     def _resembling(self, text: str, other: str, is_stuck: bool) -> str | None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import math
 import shutil
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -58,6 +59,7 @@ from dengine_sm.conformance._commands.times import (
     shown_time,
 )
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
+from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.tally import Tally
@@ -586,11 +588,7 @@ class Search:
 
         for turn in range(3):  # simpler arguments may make more steps needless
             before = len(steps)
-            for size in (16, 8, 4, 3, 2, 1):
-                for position in range(len(steps) - size, -1, -max(1, size // 2)):
-                    if position < len(steps):
-                        keep_if_it_fails(steps[:position] + steps[position + size :])
-
+            shortened(steps, keep_if_it_fails, budget=math.inf, is_thorough=True)
             if turn and len(steps) == before:
                 break
 

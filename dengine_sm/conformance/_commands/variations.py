@@ -10,15 +10,9 @@ from random import Random
 from typing import Any
 
 from dengine_sm.conformance._commands import messages
+from dengine_sm.conformance._commands.awkward_values import AMOUNT_TEXTS, COUNTS, DAY_TEXTS, NAMES
 from dengine_sm.conformance._commands.messages import ENCODERS, Field, converted, readings
 
-# `conformance/_application/pools.py` has its own awkward names, amounts and dates for a
-# `Machine`: `resembling`, `_AMOUNTS` and `_EDGES_OF_THE_CALENDAR`. Their values differ from these,
-# so consider both files when you add one.
-_NAMES = ["Zo\u00eb", "bob", "\u6771\u4eac", "carol", "dave", "erin", "zed", "ab", "abc", "mia"]
-_COUNTS = [1, 2, 10, 3, 9, 0, 7, 11, 100, 4, 20, 256, 1000, 70_000]
-_AMOUNTS = ["0.10", "0.20", "19.99", "1.00", "0.70", "2.675", "0.00", "1234567.89"]
-_DAYS = ["2028-02-29", "2027-01-31", "2028-12-31", "2027-01-01", "2027-03-28", "1969-12-31"]
 _MOST_VARIANTS = 120
 
 
@@ -53,20 +47,20 @@ def text_of(field: Field) -> str:
 def similar_to(text: str) -> list[str]:
     """Return other values that a field probably accepts if it accepts `text`."""
     if re.fullmatch(r"-?[0-9]{1,18}", text):
-        others = [*map(str, [int(text) + 1, *_COUNTS])]
+        others = [*map(str, [int(text) + 1, *COUNTS])]
     elif re.fullmatch(r"-?[0-9]+\.[0-9]+", text):
-        others = _AMOUNTS
+        others = AMOUNT_TEXTS
     elif re.match(r"\d{4}-\d\d-\d\d", text):
-        others = [day + text[len(day) :] for day in _DAYS]
+        others = [day + text[len(day) :] for day in DAY_TEXTS]
     elif parts := re.fullmatch(r"(\D*|.*?\D)([0-9]{1,18})(\D*)", text[:200]):
-        others = [f"{parts[1]}{count:0{len(parts[2])}}{parts[3]}" for count in _COUNTS] + _NAMES[:1]
+        others = [f"{parts[1]}{count:0{len(parts[2])}}{parts[3]}" for count in COUNTS] + NAMES[:1]
     else:
         letters = "abcdefghijkl".upper() if text[:1].isupper() else "abcdefghijkl"
         others = [
-            *_NAMES[:4],
+            *NAMES[:4],
             text.swapcase(),
             *(letter + text[1:] for letter in letters),
-            *_NAMES[4:],
+            *NAMES[4:],
         ]
 
     return [other for other in dict.fromkeys(others) if other != text]

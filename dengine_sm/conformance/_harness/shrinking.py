@@ -24,6 +24,8 @@ _LONG = 2500
 """For each `_LONG` steps of a history, the budget is granted once more. A long history thus has
 enough budget to be halved.
 """
+_SHORT_STRETCH = 4
+"""A thorough search tries stretches of every length up to this one."""
 
 
 def shortened(
@@ -31,20 +33,26 @@ def shortened(
     fails: Callable[[list[T]], object],
     budget: float = SHRINKING_STEPS,
     size_of: Callable[[list[T]], int] = len,
+    *,
+    is_thorough: bool = False,
 ) -> list[T]:
     """Shrink a list of steps by removing ever shorter stretches, as long as `fails` stays true.
 
     The search ends when no single step can be removed, or when the attempts have spent `budget`
     without removing a third of the steps. `size_of` returns the number of steps that a list costs.
+
+    With `is_thorough`, the stretches overlap and have more lengths. That takes more attempts, but
+    also removes neighbours that can only go together, such as two steps that undo each other.
     """
     best = [*steps]
-    size = max(len(steps) // 2, 1)
+    size = max(len(steps) // 2, _SHORT_STRETCH if is_thorough else 1)
     goal = math.inf
     budget_left = 0.0
     while True:
         length_before = len(best)
+        stride = max(size // 2, 1) if is_thorough else size
         # Start at the end, because the steps after the failure are the easiest to remove.
-        for end in range(length_before, 0, -size):
+        for end in range(length_before, 0, -stride):
             if (length := size_of(best)) < goal:
                 goal = length * 2 / 3
                 budget_left = budget * (1 + length // _LONG)
@@ -57,7 +65,9 @@ def shortened(
         if size == 1 and len(best) == length_before:
             return best
 
-        size = max(min(size, len(best)) // 2, 1)
+        half = min(size, len(best)) // 2
+        least = min(size - 1, _SHORT_STRETCH) if is_thorough else 1
+        size = max(half, least, 1)
 
 
 def shrunk(
