@@ -22,9 +22,10 @@ from dengine_sm.conformance._backup_target.agent import TargetAgent
 from dengine_sm.conformance._backup_target.subject import Open, Retrying
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import expect, require
+from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._harness.history import Note, Step, draw_history
 from dengine_sm.conformance._hosts.agent import Agent, digest
-from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.host import Host
 from dengine_sm.conformance._hosts.life import Disturbed, Life, run_life
 from dengine_sm.conformance._hosts.tripwire import is_sync_or_request, lacks_sync
 from dengine_sm.conformance._log_store.trial import random_name, together
@@ -141,7 +142,7 @@ class TargetLife(Life):
         shipping = asyncio.create_task(self._node.ask("ship"))
         await self.commit(self._node, self.puts(10))
         await self._node.kill()
-        with suppress(HostDiedError):
+        with suppress(ProcessDiedError):
             await shipping
         await self._start()
 

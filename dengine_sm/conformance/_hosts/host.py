@@ -22,7 +22,7 @@ from typing import Any
 from dengine_sm._base.codec import decode_any, encode
 from dengine_sm._base.system.forks import uninherited
 from dengine_sm.conformance._harness.findings import HangError, describe_error
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError, fork
+from dengine_sm.conformance._harness.fork_server import ProcessDiedError, ProcessFailedError, fork
 from dengine_sm.conformance._harness.own_starts import own_start
 from dengine_sm.conformance._harness.watchdog import Watchdog
 from dengine_sm.conformance._hosts.agent import Agent
@@ -34,10 +34,6 @@ are numbered from 1.
 """
 _STARTED = -1
 """The message number with which a new process announces that it takes requests."""
-
-
-class HostDiedError(ProcessFailedError):
-    """The process ended before it answered."""
 
 
 class Host:
@@ -124,7 +120,7 @@ class Host:
         self._writer.write(_framed(number, request))
         await asyncio.wait([answer, self._receiving], return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
-            raise HostDiedError("the process died")
+            raise ProcessDiedError("the process died")
         return answer.result()
 
     async def kill(self) -> None:

@@ -26,10 +26,11 @@ from dengine_sm._base.concurrency.loop_guard import cancel_all
 from dengine_sm._base.concurrency.retries import Backoff
 from dengine_sm.conformance._harness.base_trial import BaseTrial
 from dengine_sm.conformance._harness.findings import Finding, expect, require
+from dengine_sm.conformance._harness.fork_server import ProcessDiedError
 from dengine_sm.conformance._harness.history import Note, Step, shortest_failure
 from dengine_sm.conformance._harness.own_starts import own_start
 from dengine_sm.conformance._hosts.agent import Agent
-from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.host import Host
 from dengine_sm.conformance._hosts.tripwire import NETWORK, points_for
 from dengine_sm.kv import Put, encode_command
 
@@ -323,7 +324,7 @@ class Life:
 
         try:
             first = last = await attempt(point)
-        except HostDiedError:
+        except ProcessDiedError:
             if fault != "kill":
                 raise
             first = last = Attempt("in doubt")

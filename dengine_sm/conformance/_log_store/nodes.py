@@ -7,10 +7,10 @@ from contextlib import suppress
 from functools import partial
 
 from dengine_sm.conformance._harness.findings import expect
-from dengine_sm.conformance._harness.fork_server import ProcessFailedError
+from dengine_sm.conformance._harness.fork_server import ProcessDiedError, ProcessFailedError
 from dengine_sm.conformance._harness.history import Note, Step, draw_history
 from dengine_sm.conformance._harness.own_starts import StartError
-from dengine_sm.conformance._hosts.host import Host, HostDiedError
+from dengine_sm.conformance._hosts.host import Host
 from dengine_sm.conformance._hosts.life import Life, run_life
 from dengine_sm.conformance._log_store.agent import StoreAgent
 from dengine_sm.conformance._log_store.calls import FAULTS, Calls
@@ -176,7 +176,7 @@ class StoreLife(Life):
         await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
         await self._nodes.pop(name).kill()
         for error in await asyncio.gather(*calls, return_exceptions=True):
-            if error and not isinstance(error, HostDiedError):
+            if error and not isinstance(error, ProcessDiedError):
                 raise error
         await self.write()
         await self._start(name, "a node that was killed")
