@@ -137,6 +137,7 @@ def parse_request(headers: Sequence[tuple[bytes, bytes]]) -> Request:
 class Call(Stream):
     """A call on the server. Its handler reads the headers and messages here, and sends answers."""
 
+    connection: Connection[Request]
     gzip = False
     """Whether the answers are compressed. A handler may set it only before its first message."""
     _request: bytes | None = None

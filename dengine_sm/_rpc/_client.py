@@ -92,6 +92,7 @@ class ClientCall(Stream):
     Send with `await call.send(message)` and `call.end()`, and read with `async for`.
     """
 
+    connection: ClientConnection
     ends_when_sent = False
     _is_ended = False  # whether this client has ended its side of the call
 

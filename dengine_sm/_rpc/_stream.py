@@ -7,18 +7,28 @@ import contextlib
 import zlib
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Any
+from typing import Protocol
 
 from dengine_sm._rpc._frames import WINDOW, FrameError
+from dengine_sm._rpc._limits import Limits, Memory
 from dengine_sm._rpc._messages import PREFIX, RpcError, Status
-
-if TYPE_CHECKING:
-    from dengine_sm._rpc._connection import Connection
 
 _OVERHEAD = 64
 """The bytes of memory that are counted for each message in addition to its length."""
 _PREFIX_BYTES = PREFIX.size
 _unpack_prefix = PREFIX.unpack_from
+
+
+class _Connection(Protocol):
+    """The part of a `Connection` that every stream uses."""
+
+    limits: Limits
+    memory: Memory
+    loop: asyncio.AbstractEventLoop
+
+    def widen(self, stream: Stream, size: int) -> None: ...
+
+    def send(self, stream: Stream, data: bytes) -> None: ...
 
 
 class Stream:
@@ -68,7 +78,7 @@ class Stream:
     _queued = 0  # bytes in _messages
     _waiters: tuple[asyncio.Future[None], ...] = ()
 
-    def __init__(self, connection: Connection[Any], stream_id: int) -> None:
+    def __init__(self, connection: _Connection, stream_id: int) -> None:
         self.connection = connection
         self.id = stream_id
 

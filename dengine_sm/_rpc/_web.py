@@ -7,18 +7,15 @@ import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import h11
 
 from dengine_sm._rpc import _frames
 from dengine_sm._rpc._call import Call, logger
 from dengine_sm._rpc._frames import END_STREAM, ErrorCode
-from dengine_sm._rpc._limits import Memory
+from dengine_sm._rpc._limits import Limits, Memory, Total
 from dengine_sm._rpc._messages import RpcError, Status
-
-if TYPE_CHECKING:
-    from dengine_sm._rpc._server import Server
 
 Answer = tuple[int, Mapping[str, str], bytes | AsyncIterator[bytes]]
 """The status, headers and body of an HTTP response.
@@ -164,12 +161,22 @@ class Http1Reader(asyncio.StreamReader):
         self.when_left()
 
 
+class _Server(Protocol):
+    """The part of a `Server` that an HTTP/1.1 connection uses."""
+
+    limits: Limits
+    memory: Total
+    web: WebHandler
+
+    def make_room(self, sender: Http1Connection, size: int) -> None: ...
+
+
 class Http1Connection:
     """Answers HTTP/1.1 requests until the client leaves or breaks the protocol."""
 
     unsent_bytes = stalled_s = 0
 
-    def __init__(self, server: Server, reader: Http1Reader, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, server: _Server, reader: Http1Reader, writer: asyncio.StreamWriter) -> None:
         self._server = server
         self._limits = limits = server.limits
         self._memory = Memory(limits.connection_bytes, server.memory)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import attrs
 
@@ -11,17 +11,15 @@ from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, as_declared, kind_of
 from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.text import inputs
+from dengine_sm.cli._target import PluginFlags
 from dengine_sm.config import NodeConfig, StateMachineSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.node._state.data_directory import stored_by
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins import GROUP, Backend, find, installed_spelling
 from dengine_sm.plugins._loader.load import DEFAULT_STORAGE, ON
-from dengine_sm.plugins._loader.named_class import names_a_class
+from dengine_sm.plugins._loader.named_class import installed_backend_named
 from dengine_sm.plugins._locations.parsing import Kind, Location
-
-if TYPE_CHECKING:
-    from dengine_sm.cli._target import PluginFlags
 
 _EXPECTED = "expected MODULE:CLASS, or the name of an installed backend"
 
@@ -38,17 +36,6 @@ class MissingCodeError(ConfigError):
             "add --machine MODULE:CLASS or --backend NAME"
         )
         self.format = format
-
-
-def installed_backend_named(machine: str | None) -> Backend | None:
-    """Return the installed backend that the value of `--machine` names; None for a class."""
-    if machine is None:
-        return None
-
-    name = installed_spelling(Backend, machine)
-    if name not in installed_entry_points(GROUP).names or names_a_class(name):
-        return None
-    return find(Backend, name)
 
 
 def import_machine(place: str) -> Any:

@@ -24,6 +24,8 @@ from dengine_sm.conformance._search import reach
 from dengine_sm.conformance._search.chains import LENGTH
 from dengine_sm.conformance._search.first_pass import FirstPass
 from dengine_sm.conformance._search.histories import Histories
+from dengine_sm.conformance._subject.large_states import growth_of
+from dengine_sm.conformance._subject.long_logs import affordable
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import Trial
@@ -230,7 +232,7 @@ def test_a_correct_machine_passes_although_it_exceeds_the_lower_limit(trial_of):
 )
 def test_only_a_log_whose_commands_get_slower_is_cut(cls, profile, length, trial_of):
     with trial_of(cls, profile=profile) as trial:
-        assert trial.affordable(5000) == length
+        assert affordable(trial, 5000) == length
 
     assert trial.reach.get("cut_log") == (length if length < 5000 else None)
     assert trial.reach["entries"] < budgets.FEWEST_ITEMS
@@ -240,7 +242,7 @@ def test_a_busy_host_cuts_no_log(trial_of, monkeypatch):
     monkeypatch.setattr(budgets, "monotonic", (turn**3 for turn in itertools.count()).__next__)
 
     with trial_of(AlwaysSlow) as trial:
-        assert trial.affordable(5000) == 5000
+        assert affordable(trial, 5000) == 5000
 
 
 @pytest.mark.slow
@@ -250,7 +252,7 @@ def test_the_log_of_a_machine_class_is_cut_too(trial_of, tmp_path):
     subject = Subject(partial(Application, Tickets), Survives.NOTHING, workload)
 
     with closing(Trial(subject, "quick", tmp_path)) as trial:
-        assert trial.affordable(3000) == 300
+        assert affordable(trial, 3000) == 300
 
 
 @pytest.mark.slow
@@ -295,7 +297,7 @@ def test_a_growth_beyond_the_limits_names_its_cut(trial_of, monkeypatch):
     monkeypatch.setattr(beyond_limits, "work_s", itertools.count().__next__)
 
     with trial_of(HasALimit) as trial:
-        beyond_limits.grow_beyond_limits(trial, [trial.growth])
+        beyond_limits.grow_beyond_limits(trial, [growth_of(trial)])
 
     assert trial.findings == {}
     assert 0 < trial.reach["cut_log"] < 4000

@@ -13,6 +13,7 @@ from dengine_sm.conformance._checks import beyond_limits
 from dengine_sm.conformance._harness import budgets
 from dengine_sm.conformance._subject import divergence
 from dengine_sm.conformance._subject.authors_code import AuthorsCode
+from dengine_sm.conformance._subject.large_states import growth_of
 from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.subject import Subject
 
@@ -66,7 +67,7 @@ def grown(tmp_path, monkeypatch):
 
     def part(trial):
         trial.shrinking_steps = 0
-        beyond_limits.grow_beyond_limits(trial, [trial.growth])
+        beyond_limits.grow_beyond_limits(trial, [growth_of(trial)])
 
     def run(machine, query=b"any", grow=None):
         workload = Workload("inbox", [b"deliver a"], queries=[query], grow=grow)

@@ -60,10 +60,9 @@ from dengine_sm.conformance._commands.times import (
 )
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._harness.shrinking import shortened
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.tally import Tally
-from dengine_sm.conformance._subject.trial import MOST_FINDINGS, Trial, draw
+from dengine_sm.conformance._subject.trial import MOST_FINDINGS, Case, Trial, draw
 from dengine_sm.contract import Entry
 
 Invariants: TypeAlias = Mapping[str, Callable[[Any], object]]

@@ -30,10 +30,9 @@ from dengine_sm.conformance._checks.snapshot import SnapshotChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.findings import MACHINE_PROMISES, differ
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.subject import Subject
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial, check
 from dengine_sm.conformance._suite import Fixtures
 from dengine_sm.conformance.workload import Workload
 from dengine_sm.contract import StateMachine

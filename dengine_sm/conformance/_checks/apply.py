@@ -10,9 +10,8 @@ from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults.full_disk import OWN_TEST, SIZES, FullDiskOutcome, fill_disk
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._harness.skips import not_injected
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import log_to_observe, matching_ends, observe
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial, check
 from dengine_sm.contract import Outcome, Survives
 
 

@@ -22,7 +22,6 @@ from dengine_sm.conformance._commands.messages import Field, fields_of
 from dengine_sm.conformance._commands.variations import holding_text
 from dengine_sm.conformance._harness.budgets import work_s
 from dengine_sm.conformance._harness.fork_server import described
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.driver import Reads
 from dengine_sm.conformance._subject.example_commands import at_once
@@ -30,7 +29,7 @@ from dengine_sm.conformance._subject.large_states import PROBES, Growth, measure
 from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 
 _Lengths = dict[str, int]
 """The greatest length that each collection among the machine's attributes was seen to have."""

@@ -21,16 +21,15 @@ from unittest import mock
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
-from dengine_sm.conformance._subject.large_states import keys_in, noise
-from dengine_sm.conformance._subject.long_logs import SMALL_BUDGET_S
+from dengine_sm.conformance._subject.large_states import growth_of, keys_in, large_sample, noise
+from dengine_sm.conformance._subject.long_logs import SMALL_BUDGET_S, affordable
 from dengine_sm.conformance._subject.shapes import coroutine_of, results_of, returned
 from dengine_sm.conformance._subject.shared_histories import changes
 from dengine_sm.conformance._subject.subject import key_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 
@@ -150,9 +149,9 @@ def snapshot_under_load(trial: Trial) -> None:
     These replace every item, and add megabytes.
     """
     wanted = trial.if_fast(trial.effort(1100, 2600, 20_000))
-    count = trial.affordable(wanted, SMALL_BUDGET_S)
-    growth = trial.growth
-    before = [*trial.large_sample(count), *trial.sample(50)]
+    count = affordable(trial, wanted, SMALL_BUDGET_S)
+    growth = growth_of(trial)
+    before = [*large_sample(trial, count), *trial.sample(50)]
     meanwhile = [*in_chunks_of(1, changes(trial, trial.rng, count, count))]
 
     # Megabytes are costly if each command copies the state. No chunk can overtake the `save` of a

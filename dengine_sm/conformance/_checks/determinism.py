@@ -9,10 +9,9 @@ from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._life.twin import live_beside_a_twin
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.key_value_model import KeyValueModel
 from dengine_sm.conformance._subject.replicas import Replicas
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial, check
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 

@@ -18,13 +18,13 @@ import attrs
 from dengine_sm.conformance._checks.busy_snapshots import overtake
 from dengine_sm.conformance._harness.findings import Finding, differ
 from dengine_sm.conformance._harness.shrinking import shrunk
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
 from dengine_sm.conformance._subject.key_value_workload import WRITES
-from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.large_states import growth_of, keys_in
+from dengine_sm.conformance._subject.long_logs import affordable
 from dengine_sm.conformance._subject.shared_histories import changes, long_texts
 from dengine_sm.conformance._subject.subject import key_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.entries import EntryBlock
 
 _Timed = Sequence[tuple[bytes, int]]
@@ -103,8 +103,8 @@ class _Search:
                 yield _in_groups(commands)
 
         shared = [*long_texts(trial)]
-        if growth := trial.growth:
-            items = trial.affordable(trial.if_fast(trial.effort(1100, 2600, 12_000)))
+        if growth := growth_of(trial):
+            items = affordable(trial, trial.if_fast(trial.effort(1100, 2600, 12_000)))
             distinct = [*dict(examples)]
             later = [
                 *distinct,

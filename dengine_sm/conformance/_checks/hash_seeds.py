@@ -13,12 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Reads
 from dengine_sm.conformance._subject.example_commands import at_once, in_chunks_of
 from dengine_sm.conformance._subject.shared_histories import NamePool
 from dengine_sm.conformance._subject.subject import Subject
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock
 

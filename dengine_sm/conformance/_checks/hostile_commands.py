@@ -21,12 +21,11 @@ from dengine_sm.conformance._commands.mutations import (
 )
 from dengine_sm.conformance._commands.times import DAY_MS
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import run_on_replicas
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.subject import key_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 
 _ODD_READS = key_reads(ODD_KEYS)
 _FOLLOWING = 14

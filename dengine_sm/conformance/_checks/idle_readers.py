@@ -9,10 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from dengine_sm.conformance._subject.case import Case, Chunks
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.example_commands import Chunks, at_once
 from dengine_sm.conformance._subject.long_logs import affordable_length
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.storage._store import directory_bytes
 
 Write = TypeVar("Write")

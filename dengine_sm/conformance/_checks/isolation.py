@@ -12,9 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import destroy_method
 from dengine_sm.errors import StorageError
 from dengine_sm.files import IDENTITY_FILE

@@ -9,12 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.observers import observe
 from dengine_sm.conformance._subject.shapes import read
 from dengine_sm.conformance._subject.subject import Subject
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.conformance._subject.unequal_snapshots import Snapshot, differences
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError

@@ -14,10 +14,9 @@ from dengine_sm.conformance._commands.mutations import (
 )
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._harness.findings import Sides, describe_error, shown
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.large_states import keys_in
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 
 
 def change_nothing(case: Case) -> None:

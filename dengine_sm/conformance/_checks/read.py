@@ -13,12 +13,12 @@ from dengine_sm.conformance._engine import operations, races, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._faults import damage
 from dengine_sm.conformance._harness.skips import not_bound, not_tested
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.key_value_workload import KEYS
+from dengine_sm.conformance._subject.large_states import large_sample
 from dengine_sm.conformance._subject.observers import expect_whole_chunks, log_to_observe, observe
 from dengine_sm.conformance._subject.shapes import read
 from dengine_sm.conformance._subject.subject import query_reads
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial, check
 from dengine_sm.contract import ScanResult, SupportsQueries, Survives
 from dengine_sm.kv import Put, encode_command
 
@@ -107,7 +107,7 @@ class ReadChecks:
         if not (trial.findings or trial.is_only_an_engine):
             # Also try every combination of prefix, start and limits, on a state of twenty items.
             # The prefixes and starts are taken from the machine's own keys.
-            with trial.case(trial.large_sample(20)) as case:
+            with trial.case(large_sample(trial, 20)) as case:
                 driver = case.open(is_noted=False, applied=case.chunks)
                 keys = [key for key, _ in driver.state()[_SCAN]]
                 bounds = {part for key in keys[:: len(keys) // 2 + 1] for part in (key, key[:-1])}

@@ -8,9 +8,8 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.signatures import attribute
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.subject import engine_of
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import LogId
 from dengine_sm.storage.engine import Engine
 

@@ -13,14 +13,13 @@ from collections import Counter, defaultdict
 from functools import partial
 from itertools import cycle, islice
 
-from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.divergence import run_on_replicas
-from dengine_sm.conformance._subject.example_commands import in_chunks_of
+from dengine_sm.conformance._subject.example_commands import Chunks, in_chunks_of
 from dengine_sm.conformance._subject.objects import changed, objects_of
 from dengine_sm.conformance._subject.replicas import Replicas
 from dengine_sm.conformance._subject.shared_histories import NamePool
 from dengine_sm.conformance._subject.subject import query_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.entries import EntryBlock
 
 _States = dict[frozenset[tuple[str, int]], list[Chunks]]

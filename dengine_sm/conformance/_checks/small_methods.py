@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
+from dengine_sm.conformance._subject.trial import Case
 from dengine_sm.contract import LogId, SnapshotMetadata
 
 

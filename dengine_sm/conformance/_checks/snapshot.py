@@ -31,13 +31,21 @@ from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._harness.findings import describe_error, require
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.divergence import blame_the_snapshot
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.example_commands import at_once
-from dengine_sm.conformance._subject.large_states import PROBES, REMEDY, Growth, measure, noise
+from dengine_sm.conformance._subject.large_states import (
+    PROBES,
+    REMEDY,
+    Growth,
+    growth_of,
+    large_sample,
+    measure,
+    noise,
+)
+from dengine_sm.conformance._subject.long_logs import affordable
 from dengine_sm.conformance._subject.subject import Subject, engine_of
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial, check
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
@@ -92,7 +100,7 @@ class SnapshotChecks:
 
         # The views of an engine have been tested on larger states already.
         count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
-        large = trial.large_sample(trial.affordable(count))
+        large = large_sample(trial, affordable(trial, count))
         if not trial.findings:
             trial.attempt(run, [*large, *trial.sample(50)], [*trial.sample(100), *large])
         if not (trial.findings or is_ours):
@@ -207,7 +215,7 @@ class SnapshotChecks:
 
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"
-            trial.partly_tested(what, _LONG_TEXT if trial.growth else REMEDY)
+            trial.partly_tested(what, _LONG_TEXT if growth_of(trial) else REMEDY)
             engine_faults.scan_in_bounded_memory(trial)
             return
 
@@ -216,7 +224,7 @@ class SnapshotChecks:
         count = size // item_bytes
         # If the full state takes too long to build, nothing is measured. A copy of a smaller state
         # could not be told from the machine's ordinary buffers.
-        if not trial.has_engine and trial.affordable(count, _FILL_BUDGET_S) < count:
+        if not trial.has_engine and affordable(trial, count, _FILL_BUDGET_S) < count:
             what = f"the memory for a snapshot of {count:,} items, which take too long to add"
             trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
             return
@@ -289,7 +297,7 @@ class SnapshotChecks:
             case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
 
         count = trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
-        trial.attempt(run, trial.large_sample(trial.affordable(trial.if_fast(count))))
+        trial.attempt(run, large_sample(trial, affordable(trial, trial.if_fast(count))))
 
 
 def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:
@@ -368,7 +376,7 @@ def _large_items(trial: Trial) -> tuple[Growth, int] | None:
         not_bound("the state is declared to be bounded")
     if trial.logs_effects:
         not_bound("the machine logs effects; a backend's own run tests its engine")
-    if growth := trial.growth:
+    if growth := growth_of(trial):
         for size in _ITEM_BYTES:
             # A snapshot may compress the text, but not to half.
             if trial.is_key_value or measure(trial, growth, noise(size))[1] > PROBES * size // 2:

@@ -24,11 +24,10 @@ from dengine_sm._adapters.traits import traits_of
 from dengine_sm._base.format_names import as_declared
 from dengine_sm.conformance._checks.counterparts import Answers, lost_answers
 from dengine_sm.conformance._harness.findings import Finding, Sides, differ, shown
-from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver
-from dengine_sm.conformance._subject.example_commands import at_once
+from dengine_sm.conformance._subject.example_commands import Chunks, at_once
 from dengine_sm.conformance._subject.shared_histories import joined_names
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, Entry, StateMachine
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError

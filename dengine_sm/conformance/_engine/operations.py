@@ -29,7 +29,6 @@ from dengine_sm.conformance._engine.writes import (
 )
 from dengine_sm.conformance._faults.file_changes import files_in
 from dengine_sm.conformance._harness.findings import Finding, require
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.observers import (
     NEEDS_THREADS,
     Meanwhile,
@@ -41,7 +40,7 @@ from dengine_sm.conformance._subject.observers import (
 from dengine_sm.conformance._subject.shapes import OF_ENGINES
 from dengine_sm.conformance._subject.size_limits import size_limits
 from dengine_sm.conformance._subject.source import lines_at
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.kv._state import ROW_OVERHEAD_BYTES, USER
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, expect_rows
 from dengine_sm.storage._scenarios import Scenario, scenarios, short_history

@@ -19,9 +19,8 @@ from dengine_sm._base.concurrency.frames import reference_counting_only
 from dengine_sm.conformance._engine.operations import generation, generation_of, latest_generation
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.subject import Subject, engine_of
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.files import IDENTITY_FILE
 from dengine_sm.storage._model import MismatchError
 from dengine_sm.storage._store import directory_bytes

@@ -17,7 +17,7 @@ from typing import Any
 from dengine_sm._base.system.platform import open_paths
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.example_commands import in_chunks_of
-from dengine_sm.conformance._subject.large_states import keys_in
+from dengine_sm.conformance._subject.large_states import growth_of, keys_in
 from dengine_sm.conformance._subject.subject import Subject, key_reads
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import LogId
@@ -65,7 +65,7 @@ def _damages(
 def damage_files(trial: Trial) -> None:
     """Start on damaged copies of a stopped machine's files; each read must be right or raise."""
     rng = trial.rng
-    growth = trial.growth
+    growth = growth_of(trial)
     intact_directory = trial.directory()
     if trial.is_key_value:
         # An engine may skip a whole damaged block, so there must be sound blocks after it. The

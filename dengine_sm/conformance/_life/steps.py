@@ -18,7 +18,8 @@ from dengine_sm.conformance._commands.mutations import ODD_KEYS, mutants_of, wit
 from dengine_sm.conformance._commands.times import WAITS_MS, shown_duration
 from dengine_sm.conformance._harness.history import Step, draw_history
 from dengine_sm.conformance._life.node import ODD_NAME, Action, Host
-from dengine_sm.conformance._subject.large_states import Growth, keys_in, noise
+from dengine_sm.conformance._subject.large_states import Growth, growth_of, keys_in, noise
+from dengine_sm.conformance._subject.long_logs import affordable
 from dengine_sm.conformance._subject.shared_histories import TEXT_SIZES, changes, long_fields
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
 from dengine_sm.conformance._subject.trial import Trial
@@ -62,7 +63,7 @@ def histories(trial: Trial) -> Iterator[list[Step]]:
     yield steps(
         "wait full_disk restore generations odd_commands flush kill_idle restore many_commands"
     )
-    if trial.growth:
+    if growth_of(trial):
         yield steps(
             "many_items flush read snapshot change_items flush kill restore kill_idle "
             "change_items read many_commands wait commands"
@@ -97,7 +98,7 @@ class Script:
     def _items(self) -> int:
         """The number of items in a large state."""
         trial = self._trial
-        return trial.affordable(trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000))
+        return affordable(trial, trial.effort(1100, 2600 if trial.is_key_value else 12_000, 70_000))
 
     def actions(self, history: Sequence[Step]) -> Iterator[Action]:
         """Yield the actions of all steps, with actions between them that read the state."""
@@ -261,7 +262,7 @@ class Script:
         yield from (_STOP, Action("the state's directory is deleted", Host.lose_state), START)
 
     def many_items(self, _: Step) -> Iterator[Action]:
-        if growth := self._trial.growth:
+        if growth := growth_of(self._trial):
             commands = [*growth.earlier, *growth.commands(self._items)]
             for number in (0, self._items // 2, self._items - 1):
                 self._ask_for(growth, number)
@@ -284,7 +285,7 @@ class Script:
                 commands.append(encode_command(Put(key, value)))
                 if size in TEXT_SIZES[::2]:
                     shorter.append(encode_command(Put(key, value[::3])))
-        elif growth := trial.growth:
+        elif growth := growth_of(trial):
             commands += growth.earlier
             for number, text in enumerate(
                 ["a" * TEXT_SIZES[-1], *(noise(size, rng.randbytes) for size in sizes)]

@@ -20,10 +20,9 @@ import attrs
 from dengine_sm.conformance._commands.messages import values_of
 from dengine_sm.conformance._commands.variations import renamed, values_in, with_texts
 from dengine_sm.conformance._harness.budgets import ITEMS_IN_A_STEP, Pace, may_cut
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.shared_histories import are_accepted
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.entries import EntryBlock
 
 LENGTH = 1100

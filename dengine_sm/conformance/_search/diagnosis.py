@@ -25,10 +25,9 @@ from dengine_sm.conformance._harness.findings import Finding, Sides, Steps, diff
 from dengine_sm.conformance._harness.shrinking import shortened
 from dengine_sm.conformance._search.histories import History
 from dengine_sm.conformance._subject import divergence
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.subject import query_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 

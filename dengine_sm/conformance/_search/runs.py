@@ -24,11 +24,10 @@ from dengine_sm.conformance._commands.messages import Message, Reference, conver
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
 from dengine_sm.conformance._harness.findings import differ
 from dengine_sm.conformance._search.histories import History
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.shapes import read
 from dengine_sm.conformance._subject.subject import query_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError

@@ -1,8 +1,8 @@
 """The state machine under test, and the histories that the checks apply to it.
 
 subject.py             the machine, and how another process finds it
-trial.py               Trial: one run of a check on the machine, and the decorator `check`
-case.py                Case: one history within a Trial
+trial.py               Trial: one run of a check; Case: one history in it; the decorator `check`
+oracle.py              the expected results and states of a Case
 driver.py              blocking calls to a machine
 shapes.py              the types that a plugin's methods must return
 effect_log.py          turns commands into log entries, for a machine that logs effects

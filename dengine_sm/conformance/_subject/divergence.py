@@ -13,10 +13,10 @@ import attrs
 
 from dengine_sm.conformance._harness.findings import Finding, Steps
 from dengine_sm.conformance._harness.shrinking import shortened
-from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Reads, reads_for
+from dengine_sm.conformance._subject.example_commands import Chunks
 from dengine_sm.conformance._subject.replicas import Replicas
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import Entry
 from dengine_sm.entries import EntryBlock
 

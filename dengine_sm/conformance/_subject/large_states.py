@@ -10,17 +10,13 @@ import base64
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import attrs
 
 from dengine_sm.conformance._commands.messages import Field, bytes_of, readings
-from dengine_sm.conformance._subject.case import Case
-from dengine_sm.conformance._subject.example_commands import Example, at_once
+from dengine_sm.conformance._subject.example_commands import Chunks, Example, at_once, in_chunks_of
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.kv import Put, encode_command
-
-if TYPE_CHECKING:
-    from dengine_sm.conformance._subject.trial import Trial
 
 REMEDY = "give Workload.grow or an example that adds an item; declare a fixed size as is_bounded"
 
@@ -60,12 +56,27 @@ class Growth:
         return [key.decode(errors="ignore") for key in keys if key not in next_keys]
 
 
-def find_growth(trial: Trial) -> Growth | None:
+def growth_of(trial: Trial) -> Growth | None:
     """Return a way to add items to the machine's state, or None if the kit finds none.
 
     Without `Workload.grow`, the kit looks for a field of a command whose new values enlarge the
-    state.
+    state. It does so once in a trial.
     """
+    return trial.once(_find_growth)
+
+
+def large_sample(trial: Trial, entries: int) -> Chunks:
+    """Return a history in which each of `entries` commands adds an item to the state.
+
+    If the kit knows no way to grow the state, the commands are random instead.
+    """
+    growth = growth_of(trial)
+    if growth is None:
+        return trial.sample(entries)
+    return [*at_once(growth.earlier), *in_chunks_of(100, growth.commands(entries))]
+
+
+def _find_growth(trial: Trial) -> Growth | None:
     if trial.is_key_value:
         return Growth(_put, key=_key)
     if trial.workload.grow:

@@ -15,8 +15,7 @@ from random import Random
 from typing import NamedTuple
 
 from dengine_sm.conformance._commands.times import WAITS_MS
-from dengine_sm.conformance._subject.case import Chunks
-from dengine_sm.conformance._subject.example_commands import at_once, by_kind
+from dengine_sm.conformance._subject.example_commands import Chunks, at_once, by_kind
 from dengine_sm.conformance._subject.shared_histories import are_accepted
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.kv import Delete, Put, encode_command

@@ -10,18 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from typing import TYPE_CHECKING
 
 from dengine_sm.conformance._commands.times import FIRST_TIME_MS
 from dengine_sm.conformance._harness.budgets import FEWEST_ITEMS, ITEMS_IN_A_STEP, Pace, may_cut
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.effect_log import EffectLog
-from dengine_sm.conformance._subject.large_states import Growth
+from dengine_sm.conformance._subject.large_states import Growth, growth_of
 from dengine_sm.conformance._subject.size_limits import size_limits
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.entries import EntryBlock
-
-if TYPE_CHECKING:
-    from dengine_sm.conformance._subject.trial import Trial
 
 BUDGET_S = 0.4
 """The usual time that a growing state may add to one run of a log; see `Pace`. A check runs its log
@@ -33,6 +29,20 @@ _STEADY = 1.5
 """If a machine has slowed by less than this factor, the measurement need not go on."""
 _MEASURED_ITEMS = 2 * FEWEST_ITEMS
 """A measurement has at least this many commands, unless the budget does not allow them."""
+
+
+def affordable(trial: Trial, count: int, budget_s: float = BUDGET_S) -> int:
+    """Return how many of `count` commands a long log, such as a `large_sample`, may have.
+
+    The number is less than `count` if the commands get so much slower with a growing state that the
+    slowdown would exceed `budget_s`; see `Pace`. The answer is cached for the whole check, so that
+    the attempts to shrink a history all use the same length.
+    """
+    return trial.once(_affordable_growth, count, budget_s)
+
+
+def _affordable_growth(trial: Trial, count: int, budget_s: float) -> int:
+    return affordable_length(trial, growth_of(trial), count, budget_s)
 
 
 def affordable_length(

@@ -23,8 +23,9 @@ import attrs
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown_apart
 from dengine_sm.conformance._harness.overlap import overlap
 from dengine_sm.conformance._subject.calls import ChunkCall, spelled_out
-from dengine_sm.conformance._subject.case import Case, Chunks
 from dengine_sm.conformance._subject.driver import Driver, Reads
+from dengine_sm.conformance._subject.example_commands import Chunks
+from dengine_sm.conformance._subject.trial import Case
 from dengine_sm.contract import LogId
 from dengine_sm.storage._model import MismatchError
 

@@ -10,9 +10,9 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from dengine_sm.conformance._harness.findings import Sides
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver, Reads
 from dengine_sm.conformance._subject.objects import changed, objects_of, shown_changes
+from dengine_sm.conformance._subject.trial import Case
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 

@@ -24,12 +24,11 @@ from dengine_sm.conformance._commands.variations import (
     with_separators,
     with_texts,
 )
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Reads
 from dengine_sm.conformance._subject.example_commands import Example, at_once
-from dengine_sm.conformance._subject.large_states import name_fields, noise
+from dengine_sm.conformance._subject.large_states import growth_of, name_fields, noise
 from dengine_sm.conformance._subject.subject import key_reads
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.kv import Delete, encode_command
 
 TEXT_SIZES = (300, 5000, 70_000, 140_000, 1_100_000)
@@ -75,21 +74,22 @@ def item_reads(trial: Trial, items: int, step: int = 1) -> Reads:
     For a slow machine, each 37th item is read instead. There are no reads if the kit does not know
     the items' keys, or for a key-value machine.
     """
+    growth = growth_of(trial)
     # The scans of a key-value machine show all items anyway.
-    if trial.growth is None or trial.growth.key is None or trial.is_key_value:
+    if growth is None or growth.key is None or trial.is_key_value:
         return {}
-    return key_reads(map(trial.growth.key, range(0, items, step if trial.if_fast(5) == 5 else 37)))
+    return key_reads(map(growth.key, range(0, items, step if trial.if_fast(5) == 5 else 37)))
 
 
 def changes(trial: Trial, rng: Random, items: int, count: int) -> list[bytes]:
     """Return `count` commands: the workload's, mixed with some that repeat, change or delete items.
 
-    The items are those that `trial.growth` has added, and `items` is their number.
+    The items are those that `growth_of(trial)` has added, and `items` is their number.
     """
     commands = rng.choices(trial.commands, k=count)
     fields = name_fields(trial)
     for position in range(count):
-        growth = trial.growth
+        growth = growth_of(trial)
         if growth is None or (choice := rng.random()) < 0.3:
             continue
         number = rng.randrange(items)

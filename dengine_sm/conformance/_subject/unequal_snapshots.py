@@ -5,10 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from dengine_sm.conformance._harness.findings import shown_apart
-from dengine_sm.conformance._subject.case import Case
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.objects import changed, objects_of, shown_changes
-from dengine_sm.conformance._subject.trial import Trial
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import SnapshotMetadata
 
 Snapshot = tuple[SnapshotMetadata, Path]

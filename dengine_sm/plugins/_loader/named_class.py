@@ -9,7 +9,7 @@ from dengine_sm._base.installation import installed_entry_points
 from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm._base.text import inputs
 from dengine_sm.errors import BackendNotFoundError, PluginError
-from dengine_sm.plugins._loader.discovery import find
+from dengine_sm.plugins._loader.discovery import find, installed_spelling
 from dengine_sm.plugins._loader.hooks import GROUP, Backend
 
 
@@ -30,6 +30,17 @@ def names_a_class(name: str) -> bool:
     except BackendNotFoundError:
         return True
     return False
+
+
+def installed_backend_named(machine: str | None) -> Backend | None:
+    """Return the installed backend that the value of `--machine` names; None for a class."""
+    if machine is None:
+        return None
+
+    name = installed_spelling(Backend, machine)
+    if name not in installed_entry_points(GROUP).names or names_a_class(name):
+        return None
+    return find(Backend, name)
 
 
 def import_class(place: str) -> object:

@@ -3,8 +3,8 @@
 import pytest
 from support.migrations import rows_of, shop
 
-from dengine_sm.application._containers.identity_map import Tracked
 from dengine_sm.application._containers.layout import Column
+from dengine_sm.application._containers.tracked import Tracked
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.schema_change import Target
 from dengine_sm.application._runtime.dry_run import Rehearsal

@@ -14,8 +14,8 @@ import pytest
 
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm.application._containers import indexes
-from dengine_sm.application._containers.identity_map import Tracked
 from dengine_sm.application._containers.layout import Column
+from dengine_sm.application._containers.tracked import Tracked
 from dengine_sm.application._types import records
 from dengine_sm.application._types.sort_keys import plain_tuple_key, sort_key
 from dengine_sm.application._types.values import type_of
