@@ -271,9 +271,9 @@ def test_the_package_knows_its_version():
     assert CORE["version"] == dengine_sm.__version__
 
 
-def test_plugins_have_the_version_of_the_core():
+def test_plugins_have_and_require_the_exact_version_of_the_core():
     names = sorted(bundled_plugins())
     assert [one["name"] for one in PLUGINS] == [f"dengine-sm-{one}" for one in names]
     for plugin in PLUGINS:
         assert plugin["version"] == CORE["version"]
-        assert f"dengine-sm>={CORE['version']}" in plugin["dependencies"]
+        assert f"dengine-sm=={CORE['version']}" in plugin["dependencies"]
