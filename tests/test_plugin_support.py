@@ -1,4 +1,4 @@
-"""The helpers for plugins, and that the bundled plugins need nothing private beside them."""
+"""The helpers for plugins, and that the bundled plugins reach private names through one door."""
 
 import ast
 import re
@@ -8,10 +8,13 @@ import sys
 import types
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from pkgutil import resolve_name
 
 import attrs
 import pytest
+from support.public_api import public_objects
 
+import dengine_sm
 from dengine_sm import Backend, ConfigError
 from dengine_sm.plugin_support import (
     LogMigration,
@@ -20,9 +23,10 @@ from dengine_sm.plugin_support import (
     retired,
     signal_at_parent_death,
 )
-from dengine_sm.plugins import structure_options
+from dengine_sm.plugins import LocalServers, structure_options
 
 ROOT = Path(__file__).parents[1]
+DOOR = "dengine_sm._bundled"
 
 
 def names_in(source):
@@ -38,19 +42,52 @@ def names_in(source):
             yield node.value
 
 
-def uses_private_core(source):
-    names = (name for name in names_in(source) if not name.startswith("dengine_sm._rpc"))
+def uses_private_core(source, *, door=None):
+    """Tell whether code names anything private in the core, outside the package `door`."""
+    names = [name for name in names_in(source) if ".".join(name.split(".")[:2]) != door]
     return any(re.match(r"dengine_sm([.:]\w+)*[.:]_(?!_)", name) for name in names)
 
 
-def test_no_plugin_or_example_imports_what_is_private_in_the_core():
-    paths = [*ROOT.glob("plugins/*/src/**/*.py"), *ROOT.glob("examples/**/*.py")]
+@pytest.mark.parametrize(
+    ("pattern", "door"),
+    [("plugins/*/src/**/*.py", DOOR), ("examples/**/*.py", None)],
+    ids=["plugins", "examples"],
+)
+def test_only_plugins_use_what_is_private_in_the_core_and_only_through_one_door(pattern, door):
+    sources = {path.relative_to(ROOT): path.read_text() for path in ROOT.glob(pattern)}
 
-    found = {
-        f"{path.parent.name}/{path.name}" for path in paths if uses_private_core(path.read_text())
+    found = [path for path, source in sources.items() if uses_private_core(source, door=door)]
+
+    assert sources
+    assert found == []
+
+
+def test_a_name_without_an_underscore_that_a_plugin_imports_is_public():
+    without_a_page = dengine_sm.__version__, LocalServers
+    public = {id(thing) for thing in (*public_objects(), *without_a_page)}
+    imported = {
+        f"{node.module}:{one.name}"
+        for path in ROOT.glob("plugins/*/src/**/*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ImportFrom) and re.match(r"dengine_sm($|\.[a-z])", node.module)
+        for one in node.names
     }
 
-    assert found == set()
+    internal = {name for name in imported if id(resolve_name(name)) not in public}
+
+    assert "dengine_sm.plugins:hookimpl" in imported
+    assert internal == set()
+
+
+@pytest.mark.parametrize(
+    "module", ["dengine_sm_etcd.peers", "dengine_sm_nats.log", "dengine_sm_postgres._store"]
+)
+def test_the_door_loads_no_protobuf_until_a_log_on_etcd_is_created(module):
+    pytest.importorskip(module)
+    names = {"dengine_sm._rpc", "google.protobuf", "click"}
+    code = f"import sys, {module}; print(sorted({names} & set(sys.modules)))"
+
+    assert subprocess.check_output([sys.executable, "-c", code], text=True) == "[]\n"
 
 
 @pytest.mark.parametrize(
@@ -62,13 +99,15 @@ def test_no_plugin_or_example_imports_what_is_private_in_the_core():
         ("from dengine_sm.kv import (Engine,\n_hidden as hidden)", True),
         ("dengine_sm._base.codec.encode(1)", True),
         ("import_module('dengine_sm.files:_hidden')", True),
+        ("from dengine_sm._rpc import Channel", True),
+        ("from dengine_sm._bundled.etcd import Channel", False),
         ("from dengine_sm import __version__", False),
         ("from dengine_sm.plugin_support import old_names", False),
         ("from dengine_sm_nats._store import NatsStore", False),
     ],
 )
 def test_a_private_import_is_noticed(source, expected):
-    assert uses_private_core(source) == expected
+    assert uses_private_core(source, door=DOOR) == expected
 
 
 @pytest.fixture

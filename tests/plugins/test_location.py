@@ -8,12 +8,12 @@ from urllib.parse import unquote, urlsplit
 
 import attrs
 import pytest
-from dengine_sm_postgres._dsn import servers_of
 from support.cli import cli
 from support.polling import until
 
 from dengine_sm import ConfigError, Machine, NodeBuilder, after_commit, command, connect, task
 from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._bundled.postgres_dsn import servers_of
 from dengine_sm._connect.target import resolve
 from dengine_sm.config import HistorySection, LogSection, NodeConfig, NodeSection, load_config
 from dengine_sm.plugins._locations.log_urls import is_cache, located, with_url

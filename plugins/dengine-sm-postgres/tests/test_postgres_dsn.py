@@ -8,12 +8,12 @@ import subprocess
 import pytest
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._connection import connect
-from dengine_sm_postgres._dsn import options_of, servers_of
 from dengine_sm_postgres._local import programs
 from dengine_sm_postgres._store import PostgresStore
 from psycopg import pq
 
 from dengine_sm import ConfigError
+from dengine_sm._bundled.postgres_dsn import options_of, servers_of
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,13 @@ import shutil
 
 import pytest
 from dengine_sm_postgres import PostgresLogOptions
-from dengine_sm_postgres._dsn import servers_of
 from dengine_sm_postgres._primary import Primary
 from dengine_sm_postgres._store import PostgresStore
 from support.effort import EFFORT
 from support.polling import until_async
 
 from dengine_sm import CommitLogError, ConfigError, DataLossError, DEngineError
+from dengine_sm._bundled.postgres_dsn import servers_of
 from dengine_sm.kv import CompareAndSwap, Put, encode_command
 from dengine_sm.log.store import Place, StoreUnavailableError
 

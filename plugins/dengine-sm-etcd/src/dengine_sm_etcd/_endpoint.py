@@ -8,8 +8,16 @@ from collections.abc import Callable
 from ssl import SSLContext
 from typing import Any
 
-from dengine_sm._rpc import Channel, ClientCall, Limits, NotSentError, RpcError, Status
-from dengine_sm._rpc.etcd import SERVICES, pb
+from dengine_sm._bundled.etcd import (
+    SERVICES,
+    Channel,
+    ClientCall,
+    Limits,
+    NotSentError,
+    RpcError,
+    Status,
+    pb,
+)
 from dengine_sm.errors import CommitLogError, ConfigError
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 from dengine_sm.plugin_support import LoginBackoff, TlsFiles

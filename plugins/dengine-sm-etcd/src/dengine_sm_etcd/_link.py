@@ -18,8 +18,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from dengine_sm._rpc import ClientCall, RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import ClientCall, RpcError, pb
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.store import StoreUnavailableError
 from dengine_sm_etcd._endpoint import LEARNER, Endpoint

@@ -42,8 +42,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dengine_sm._rpc import ClientCall, RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import ClientCall, RpcError, pb
+from dengine_sm._bundled.logs import delayed_record
 from dengine_sm.errors import CommitLogError, CorruptionError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import (
@@ -55,7 +55,7 @@ from dengine_sm.log.store import (
     Space,
     StoreUnavailableError,
 )
-from dengine_sm.plugin_support import check_record, delayed_record
+from dengine_sm.plugin_support import check_record
 from dengine_sm_etcd import EtcdLogOptions
 from dengine_sm_etcd._blobs import Blob, Blobs, Keys
 from dengine_sm_etcd._compaction import FEW_SNAPSHOTS, Compact, when_to_compact

@@ -26,7 +26,8 @@ from nats.errors import Error as NatsError
 from nats.errors import NoRespondersError
 from nats.protocol.parser import AWAITING_CONTROL_LINE
 
-from dengine_sm.plugin_support import LoginBackoff, TlsFiles, lookups
+from dengine_sm._bundled.logs import lookups
+from dengine_sm.plugin_support import LoginBackoff, TlsFiles
 
 PING_S = 1.0
 _QUEUED_S = 0.1

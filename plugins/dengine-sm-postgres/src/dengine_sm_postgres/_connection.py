@@ -18,7 +18,8 @@ import psycopg
 from psycopg import pq
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
-from dengine_sm.plugin_support import lookups, postgres_dsn
+from dengine_sm._bundled import postgres_dsn
+from dengine_sm._bundled.logs import lookups
 
 _CONNECT_STATES = {
     "53300": "too many (clients|connections)|remaining connection slots|no more connections",

@@ -24,6 +24,7 @@ from functools import partial
 from typing import Any
 from weakref import WeakSet
 
+from dengine_sm._bundled.postgres_dsn import SETTINGS
 from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import MissingLogError, StoreFullError, StoreUnavailableError
@@ -36,7 +37,6 @@ from dengine_sm_postgres._connection import (
     connect,
     is_unknown_refusal,
 )
-from dengine_sm_postgres._dsn import SETTINGS
 from dengine_sm_postgres._settings import for_session, for_transaction
 
 MARK = "/* dengine-sm */ "

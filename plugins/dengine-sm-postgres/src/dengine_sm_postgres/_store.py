@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any
 
+from dengine_sm._bundled.postgres_dsn import search_path_of, servers_of
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import (
@@ -28,7 +29,6 @@ from dengine_sm.log.store import (
 from dengine_sm.plugin_support import LoginBackoff
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._blobs import Blobs
-from dengine_sm_postgres._dsn import search_path_of, servers_of
 from dengine_sm_postgres._polling import PollSchedule
 from dengine_sm_postgres._primary import MARK, Logins, Primary
 from dengine_sm_postgres._schema import creation, upgrade

@@ -14,8 +14,7 @@ from typing import Any, NamedTuple, Self
 
 import attrs
 
-from dengine_sm._rpc import Channel, RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import Channel, RpcError, pb
 from dengine_sm.errors import ClientError
 from dengine_sm_etcd._endpoint import send
 from dengine_sm_etcd._peers import greeting

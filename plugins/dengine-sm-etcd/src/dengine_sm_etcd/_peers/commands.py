@@ -18,12 +18,8 @@ from typing import TYPE_CHECKING
 import attrs
 import click
 
-from dengine_sm.plugin_support import (
-    answering_probes,
-    log_options,
-    plugin_options,
-    state_machine_section,
-)
+from dengine_sm._bundled.commands import plugin_options, state_machine_section
+from dengine_sm.plugin_support import answering_probes, log_options
 from dengine_sm_etcd._peers.addresses import name_of, normalized
 from dengine_sm_etcd._peers.options import PeersLogOptions
 

@@ -8,8 +8,9 @@ from ipaddress import ip_address
 
 import attrs
 
+from dengine_sm._bundled.files import is_clutter
 from dengine_sm.errors import ConfigError
-from dengine_sm.files import is_clutter, storage_errors, sync_path
+from dengine_sm.files import storage_errors, sync_path
 from dengine_sm_etcd._peers.addresses import joined, local_ip, name_of, port_of, resolved
 from dengine_sm_etcd._peers.directory import KEEP_ALL, Directory, Record, new_disk_id
 from dengine_sm_etcd._peers.options import PeersLogOptions

@@ -15,9 +15,10 @@ from typing import NoReturn
 
 import attrs
 
-from dengine_sm._rpc import RpcError
+from dengine_sm._bundled.etcd import RpcError
+from dengine_sm._bundled.files import remove_directory, sync_tree
 from dengine_sm.errors import DEngineError, StorageError
-from dengine_sm.files import remove_directory, sync_path, sync_tree
+from dengine_sm.files import sync_path
 from dengine_sm_etcd._peers import program
 from dengine_sm_etcd._peers.addresses import Port, joined, name_of, port_of, url_of
 from dengine_sm_etcd._peers.care import Care

@@ -8,10 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from dengine_sm._rpc import RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import RpcError, pb
+from dengine_sm._bundled.files import free_bytes
 from dengine_sm.errors import DEngineError
-from dengine_sm.files import free_bytes
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.rules import FileView, missing_disk_bytes
 

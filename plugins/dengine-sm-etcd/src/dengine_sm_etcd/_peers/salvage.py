@@ -19,8 +19,9 @@ from urllib.parse import quote
 
 import attrs
 
-from dengine_sm._rpc import RpcError
-from dengine_sm.config import StateMachineSection, sections_to_toml
+from dengine_sm._bundled.commands import sections_to_toml
+from dengine_sm._bundled.etcd import RpcError
+from dengine_sm.config import StateMachineSection
 from dengine_sm.errors import ConfigError, CorruptionError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.plugin_support import signal_at_parent_death

@@ -23,8 +23,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from dengine_sm._bundled.logs import decode
 from dengine_sm.errors import ConfigError
-from dengine_sm.plugin_support import decode, install_command
+from dengine_sm.plugin_support import install_command
 
 try:
     from cryptography import x509

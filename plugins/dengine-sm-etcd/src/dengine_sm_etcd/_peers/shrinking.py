@@ -12,8 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from dengine_sm._rpc import RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import RpcError, pb
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.health import logger
 from dengine_sm_etcd._peers.options import PeersLogOptions

@@ -11,7 +11,7 @@ import asyncio
 import time
 from contextlib import suppress
 
-from dengine_sm.plugin_support import lookups
+from dengine_sm._bundled.logs import lookups
 from dengine_sm_etcd._peers.addresses import name_of
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.greeting import Greeting

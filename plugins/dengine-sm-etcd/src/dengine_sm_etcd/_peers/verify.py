@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 import attrs
 
-from dengine_sm._rpc import RpcError
-from dengine_sm._rpc.etcd import pb
+from dengine_sm._bundled.etcd import RpcError, pb
 from dengine_sm_etcd._peers.cluster import Cluster, HostStatus
 
 _ROUNDS = 5
