@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import Context
 from pathlib import Path
@@ -16,16 +16,20 @@ from typing import Any, TypeAlias
 import attrs
 
 from dengine_sm._base.system.clock import PRESENT
-from dengine_sm._base.text.points_in_time import shown
+from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm._tools.application.excerpts import Excerpt, unless_left_out
 from dengine_sm._tools.history.shared_log import OnServers
 from dengine_sm._tools.temporary_node import TEMPORARY_NAME
 from dengine_sm.application import Application, Machine, SchemaError
 from dengine_sm.application._runtime.idempotency import SMALL_KEY_BYTES
 from dengine_sm.application._tasks import admin
+from dengine_sm.client._status import status_of
+from dengine_sm.contract import LogId
 from dengine_sm.errors import StorageError
 from dengine_sm.node._process_notes import with_live_checks
 from dengine_sm.storage._memory import MemoryEngine
+
+_KEYS_OF_THE_DATA = "last_applied", "commit_index", "entries", "machine"
 
 
 @attrs.frozen
@@ -59,42 +63,44 @@ class Inspection:
         Without a shared log, it has only the keys that describe the data.
         """
         last = self._excerpt.progress.last_applied
-        position = {"last_applied": attrs.asdict(last), "commit_index": last.index}
         entries = self._application.len()
+        machine = self._describe_machine()
+        response = node_pb.StatusResponse(
+            last_applied=node_pb.LogId(term=last.term, index=last.index),
+            commit_index=last.index,
+            entries=entries,
+            machine_json=json.dumps(machine),
+        )
+        if (log := self._log) is None:
+            status = status_of(response)
+            return {key: status[key] for key in _KEYS_OF_THE_DATA}
+
+        # The excerpt has the number of idempotency keys, but not their rows.
+        key_bytes = SMALL_KEY_BYTES * machine.get("idempotency_keys", 0)
+        newest = log.newest or LogId.ZERO
+        of_the_log = node_pb.StatusResponse(
+            name=TEMPORARY_NAME,
+            backend=self._backend,
+            running=True,
+            first_index=log.oldest.index + 1,
+            last_log_id=node_pb.LogId(term=log.term, index=last.index),
+            state_bytes=self._excerpt.size_bytes,
+            snapshot=node_pb.SnapshotMetadata(
+                last_included=node_pb.LogId(term=newest.term, index=newest.index)
+            ),
+            history=node_pb.Moment(index=log.oldest.index, time_ms=log.oldest.time_ms),
+            shared_log_json=json.dumps(log.describe(key_bytes)),
+        )
+        response.MergeFrom(of_the_log)
+        return status_of(response) | {"ready": None}  # no node was asked
+
+    def _describe_machine(self) -> Mapping[str, Any]:
         while not (backlog := self._application.state.backlog).is_counted:
             backlog.read()
 
-        machine = json.loads(json.dumps(self._application.describe_machine()))
+        machine = self._application.describe_machine()
         members = self._log.nodes() if self._log and "deploy_progress" in machine else ()
-        machine = with_live_checks(machine, {member.name for member in members})
-        if (log := self._log) is None:
-            return position | {"entries": entries, "machine": machine}
-
-        since = shown(log.oldest.time_ms) if log.oldest.time_ms else None
-        # The excerpt has the number of idempotency keys, but not their rows.
-        key_bytes = SMALL_KEY_BYTES * machine.get("idempotency_keys", 0)
-        return {
-            "name": TEMPORARY_NAME,
-            "backend": self._backend,
-            "running": True,
-            "ready": None,
-            "problem": None,
-            **position,
-            "first_index": log.oldest.index + 1,
-            "last_log_id": {"term": log.term, "index": last.index},
-            "entries": entries,
-            "in_flight": 0,
-            "state_bytes": self._excerpt.size_bytes,
-            "snapshot": log.newest and attrs.asdict(log.newest),
-            "history": {"position": log.oldest.index, "since": since},
-            "failure": None,
-            "replay_difference": None,
-            "snapshot_problem": None,
-            "plugins": None,
-            "backup": None,
-            "shared_log": log.describe(key_bytes),
-            "machine": machine,
-        }
+        return with_live_checks(machine, {member.name for member in members})
 
 
 Question: TypeAlias = Callable[[Inspection], Any]
