@@ -18,4 +18,6 @@ warning.py       the lines of the column `_mirror.warning`
 tables.py        turns a field's rows into the rows of its table
 database.py      what the copy needs of a database; `sqlite*.py` and `postgres*.py` provide it
 column_types.py  the types of the columns in each database
+table_sql.py     the statements that create a table and add a column
+export.py        `dengine-sm export`, which writes the same tables once, into an SQLite file
 """

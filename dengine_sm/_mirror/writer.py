@@ -8,10 +8,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from dengine_sm._base.reporting.progress import ProgressLog
-from dengine_sm._base.text.sql_names import quoted
 from dengine_sm._mirror import json_names
 from dengine_sm._mirror.copy import ABOUT, Copy, tag_of
 from dengine_sm._mirror.database import BusyError, RefusedError, logger
+from dengine_sm._mirror.table_sql import add_column, create_table
 from dengine_sm._mirror.tables import MirroredField, NewColumnError, Row
 from dengine_sm._mirror.warning import Topic
 from dengine_sm.errors import ConfigError
@@ -247,10 +247,9 @@ class Writer:
             tables.setdefault(field.table, {}).update(field.columns)
 
     def _create_table(self, field: MirroredField) -> None:
-        name = self._database.qualified(field.table)
-        first, *rest = (f"{quoted(column)} {type}" for column, type in field.columns.items())
-        first += f" NOT NULL CONSTRAINT _mirror_id_{tag_of(field.table)} PRIMARY KEY"
-        self._database.run(f"CREATE TABLE {name} ({', '.join([first, *rest])})")
+        columns = dict(field.columns)
+        columns["_id"] += f" NOT NULL CONSTRAINT _mirror_id_{tag_of(field.table)} PRIMARY KEY"
+        self._database.run(create_table(self._database.qualified(field.table), columns))
 
         self.refill(field)
         if field.field.kind == "Table":
@@ -262,7 +261,7 @@ class Writer:
             with self._database.altering(field.table):
                 for name, type in new.items():
                     table = self._database.qualified(field.table)
-                    self._database.run(f"ALTER TABLE {table} ADD COLUMN {quoted(name)} {type}")
+                    self._database.run(add_column(table, name, type))
             present.update(new)
 
     def _new_types(self, field: MirroredField) -> list[tuple[str, str, str]]:

@@ -11,9 +11,8 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from dengine_sm._rpc import _unix
-from dengine_sm._tools.history.source import LogRange
 from dengine_sm.cli._output import progress_bar
-from dengine_sm.errors import ClientError, UnsupportedError
+from dengine_sm.errors import ClientError
 
 if TYPE_CHECKING:
     from dengine_sm.client import Client
@@ -87,15 +86,3 @@ def _complete_lines(response: http.client.HTTPResponse) -> Iterator[bytes]:
                 if line.startswith(b'{"error"'):
                     raise ValueError(json.loads(line)["message"])
                 yield bytes(line) + b"\n"
-
-
-def is_key_value(log_range: LogRange) -> bool:
-    """Return True for the data of a key-value store, and False for that of an application.
-
-    Raise `UnsupportedError` for any other machine.
-    """
-    if not log_range.is_key_value and log_range.data_name is None:
-        raise UnsupportedError(
-            f"the data has the format {log_range.format!r}, expected keys and values, or a Machine"
-        )
-    return log_range.is_key_value

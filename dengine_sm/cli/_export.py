@@ -14,7 +14,7 @@ from dengine_sm._base.text.points_in_time import Moment
 from dengine_sm.cli._app import command
 from dengine_sm.cli._history_options import moment_option, past_options, read_range
 from dengine_sm.cli._node_client import Ask
-from dengine_sm.cli._output import print_result
+from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import json_option
 from dengine_sm.cli._types import OutputFile, as_typed, replacing
 from dengine_sm.errors import ConfigError
@@ -67,13 +67,15 @@ def export(file: Path, at: Moment | None, reveal_secrets: bool, ask: Ask, as_jso
     refuses a custom state machine, and a log index at which a conversion is running; `dump
     --machine` reads the latter.
     """
-    from dengine_sm.cli._sql import write_database
+    from dengine_sm._mirror.export import write_database
 
     _check_ending(file)
     _remove_side_files(file)
     _check_replaceable(file)
     with replacing(file) as temporary, read_range(ask, None, at) as (log_range, scratch):
-        written = write_database(log_range, scratch, temporary, file, reveals=reveal_secrets)
+        written = write_database(
+            log_range, scratch, temporary, file, progress_bar, reveals=reveal_secrets
+        )
         _check_replaceable(file)
 
     for note in written.notes:

@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing
 from datetime import UTC
 from itertools import groupby
 from pathlib import Path
+from typing import Protocol
 
 import attrs
 
 from dengine_sm._base.text.points_in_time import shown
 from dengine_sm._base.text.sql_names import distinct, quoted
 from dengine_sm._mirror.column_types import EXACT_TEXT, SQLITE
+from dengine_sm._mirror.table_sql import add_column, create_table
 from dengine_sm._tools.application.past_rows import rows_at
+from dengine_sm._tools.history.replay import Report
 from dengine_sm._tools.history.source import LogRange
+from dengine_sm._tools.history.stored_keys import is_key_value, keys_of
 from dengine_sm.application._inspect import sqlite_values, tabular
 from dengine_sm.application._model import schema_reader
-from dengine_sm.cli._dump import is_key_value
-from dengine_sm.cli._load import keys_of
-from dengine_sm.cli._output import progress_bar
 from dengine_sm.errors import StorageError
 
 _ABOUT = "_export"
 _PROGRESS_ROWS = 1000
+
+
+class ProgressBar(Protocol):
+    """Shows the progress of one step, and yields the function that advances it."""
+
+    def __call__(
+        self, description: str, total: int | None = None, *, counts_bytes: bool = True
+    ) -> AbstractContextManager[Report]: ...
 
 
 @attrs.frozen
@@ -51,7 +60,13 @@ class _Table:
 
 
 def write_database(
-    log_range: LogRange, scratch: Path, file: Path, shown_as: Path, *, reveals: bool
+    log_range: LogRange,
+    scratch: Path,
+    file: Path,
+    shown_as: Path,
+    progress_bar: ProgressBar,
+    *,
+    reveals: bool,
 ) -> Written:
     """Export the state at the end of `log_range` as the SQLite database `file`.
 
@@ -80,7 +95,8 @@ def write_database(
         columns = [("machine", "str"), ("version", "int"), ("position", "int"), ("time", "str")]
         try:
             with closing(sqlite3.connect(file, isolation_level=None)) as database:
-                _write(database, [_Table(_ABOUT, columns, [facts], 1), *tables], written)
+                about = _Table(_ABOUT, columns, [facts], 1)
+                _write(database, [about, *tables], written, progress_bar)
         except (sqlite3.Error, OverflowError) as exc:  # OverflowError for a text of 2 GiB
             raise StorageError(f"{shown_as}: cannot write: {exc}", path=shown_as) from exc
 
@@ -103,7 +119,9 @@ def _table_of(field: schema_reader.StoredField, notes: list[str], *, reveals: bo
     return _Table(field.name, kinds, columns.rows(field.items()), field.size, columns.with_text)
 
 
-def _write(database: sqlite3.Connection, tables: list[_Table], out: Written) -> None:
+def _write(
+    database: sqlite3.Connection, tables: list[_Table], out: Written, progress_bar: ProgressBar
+) -> None:
     database.executescript("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF")
 
     database.execute("BEGIN")
@@ -130,34 +148,32 @@ def _write_table(
     """Create and fill one table, and return the number of its rows."""
     names = distinct([name for name, _ in table.columns])
     second_names = tabular.second_names(names)
-    declarations = []
+    columns = {}
     for name, (wanted, kind) in zip(names, table.columns, strict=True):
         if name != wanted:
             notes.append(f"{table.name}: the field {wanted!r} is the column {name!r}")
-        column_type, _ = SQLITE.get(kind, SQLITE["str"])
-        declarations.append(f"{quoted(name)} {column_type}")
+        columns[name], _ = SQLITE.get(kind, SQLITE["str"])
 
     def add_second_columns() -> None:
-        for position in table.with_text[len(declarations) - len(names) :]:
-            declaration = f"{quoted(second_names[position])} {EXACT_TEXT}"
-            database.execute(f"ALTER TABLE {quoted_name} ADD COLUMN {declaration}")
-            declarations.append(declaration)
+        for position in table.with_text[len(columns) - len(names) :]:
+            database.execute(add_column(quoted_name, second_names[position], EXACT_TEXT))
+            columns[second_names[position]] = EXACT_TEXT
             if note := tabular.note_on_second_name(names[position], second_names[position]):
                 notes.append(f"{table.name}: {note}")
 
-    database.execute(f"CREATE TABLE {quoted_name} ({', '.join(declarations)})")
+    database.execute(create_table(quoted_name, columns))
     add_second_columns()
 
     size = 0
     for width, equally_long in groupby(rows, len):
         add_second_columns()
-        statement = f"INSERT INTO {quoted_name} VALUES ({', '.join('?' * width)})"  # noqa: S608 - quoted
+        statement = f"INSERT INTO {quoted_name} VALUES ({', '.join('?' * width)})"
         size += database.executemany(statement, equally_long).rowcount
     return size
 
 
 def _with_progress(
-    rows: Iterable[Sequence[sqlite_values.SqlValue]], advance: Callable[[int], object]
+    rows: Iterable[Sequence[sqlite_values.SqlValue]], advance: Report
 ) -> Iterator[Sequence[sqlite_values.SqlValue]]:
     done = 0
     for done, row in enumerate(rows, 1):
