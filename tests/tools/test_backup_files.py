@@ -87,6 +87,51 @@ def test_any_other_file_needs_overwrite(change, cause):
     assert value_in(FILE) == "new"
 
 
+@pytest.mark.parametrize(
+    ("name", "mode"),
+    [("a.tar.gz", "r:gz"), ("a.TGZ", "r:gz"), ("a.tar.xz", "r:xz"), ("a.gz.tar", "r:")],
+)
+def test_a_backup_is_compressed_as_its_name_says(name, mode):
+    store("data", b"monday")
+    cli("backup", name, "--target", "data")
+    store("data", b"tuesday")
+
+    result = cli("backup", name, "--target", "data")
+
+    with tarfile.open(name, mode) as archive:
+        assert archive.getnames()
+    assert value_in(name) == "tuesday"
+    assert "warning" not in result.stderr
+    assert Path(name).stat().st_mode & 0o777 == 0o600
+    assert sorted(path.name for path in Path().iterdir()) == [name, "data"]
+
+
+def test_a_compressed_backup_is_not_replaced_by_that_of_an_empty_store():
+    store("data", b"1", b"2", b"3")
+    store("empty")
+    cli("backup", "a.tgz", "--target", "data")
+
+    refusal = cli("backup", "a.tgz", "--target", "empty", code=3).stderr
+
+    assert "but the data ends at entry" in refusal
+    assert value_in("a.tgz") == "3"
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"), [("a.zip", "not with zip"), ("a.tar.gz", "unpacks it to more than")]
+)
+def test_a_backup_stays_uncompressed_if_restore_would_refuse_it(name, reason, monkeypatch):
+    monkeypatch.setattr(compression, "FREE_BYTES", 0)
+    monkeypatch.setattr(compression, "MOST_RATIO", 1)
+    store("data", b"monday")
+
+    warning = cli("backup", name, "--target", "data").stderr
+
+    assert f"{name}: is an uncompressed tar archive" in warning
+    assert reason in warning
+    assert value_in(name) == "monday"
+
+
 def test_a_snapshot_of_etcd_needs_overwrite():
     FILE.write_bytes(snapshot_of_etcd())
     store("data", *[b"new"] * 5)

@@ -1,10 +1,13 @@
-"""Reads a backup file that gzip or xz has compressed, and names the other compressions."""
+"""Reads and writes a backup file with gzip or xz, and names the other compressions."""
 
 from __future__ import annotations
 
 import gzip
+import shutil
 import zlib
 from collections.abc import Callable
+from io import BufferedIOBase
+from pathlib import Path
 from typing import IO, cast
 
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError
@@ -30,6 +33,15 @@ _COMPRESSIONS = {
     b"PK\x03\x04": "zip",
     b"7z\xbc\xaf\x27\x1c": "7z",
 }
+_ENDINGS = {
+    **dict.fromkeys(["gz", "gzip", "tgz"], "gzip"),
+    **dict.fromkeys(["xz", "txz"], "xz"),
+    **dict.fromkeys(["zst", "zstd", "tzst"], "zstd"),
+    **dict.fromkeys(["bz2", "tbz2"], "bzip2"),
+    **{name: name for name in ["lz4", "lzma", "zip", "7z"]},
+}
+"""The compression that each ending of a file's name promises."""
+_PIECE_BYTES = 1 << 20
 _TAR_MAGIC = b"ustar"
 _TAR_MAGIC_AT = 257
 _ADVICE = "decompress it first, into a file or a pipe"
@@ -67,6 +79,41 @@ def decompressed(stream: ByteStream) -> ByteStream:
     if second_compression is not None:
         raise SnapshotError(f"is compressed with {second_compression} and {compression}; {_ADVICE}")
     return content
+
+
+def promised_by(name: str) -> str | None:
+    """Return the compression that a file's name promises, or None."""
+    return _ENDINGS.get(Path(name).suffix.lower().removeprefix("."))
+
+
+def compress(file: Path, compression: str) -> None:
+    """Replace a backup file in a private directory with its compressed form.
+
+    Raises:
+        SnapshotError: `decompressed` would not read the result. The file is unchanged then.
+    """
+    packed = file.with_suffix(".packed")
+    with file.open("rb") as source, packed.open("w+b") as output:
+        with _compressor(output, compression) as compressor:
+            shutil.copyfileobj(source, compressor, _PIECE_BYTES)
+
+        # Reading it back compares its checksum, and applies the limit of size.
+        output.seek(0)
+        content = decompressed(output)
+        while content.read(_PIECE_BYTES):
+            pass
+
+    packed.replace(file)
+
+
+def _compressor(output: IO[bytes], compression: str) -> BufferedIOBase:
+    if compression == "gzip":
+        return gzip.GzipFile("", "wb", compresslevel=6, fileobj=output)
+    if compression == "xz":
+        import lzma  # some builds of Python lack it
+
+        return lzma.LZMAFile(output, "wb", preset=1)  # the default is many times slower
+    raise SnapshotError(f"a backup can be compressed with gzip or xz, but not with {compression}")
 
 
 def _recognized(stream: ByteStream) -> tuple[str | None, Resumed]:
