@@ -55,7 +55,7 @@ from dengine_sm.server._etcd._kv import (
 )
 from dengine_sm.server._etcd._large_responses import LongAnswers, repeats_keys, transact_and_read
 from dengine_sm.server._etcd._lock_and_election import Recipes
-from dengine_sm.server._etcd._snapshot import snapshot
+from dengine_sm.server._etcd._snapshot import LONGEST_TTL_S, snapshot
 from dengine_sm.server._etcd._store import Store, value_of
 from dengine_sm.server._etcd._watch import WatchStream
 from dengine_sm.server._key_value.quota import number_of
@@ -75,7 +75,6 @@ _PIECE_BYTES = 256 << 10
 """The bytes of a snapshot in one message of the call `Snapshot`."""
 _LEASES_AT_ONCE = 256
 """How many leases a snapshot reads together, so that they share a round trip to a shared log."""
-_LONGEST_TTL_S = 9_000_000_000
 _SHORTEST_TTL_S = 2
 _MEMBERS_S = 1.0
 """How long to wait for the shared log's list of nodes, if an earlier list can be used instead."""
@@ -369,7 +368,7 @@ class Etcd(Recipes, Auth):
 
     async def LeaseGrant(self, request: Any) -> Any:
         """Create a lease."""
-        if request.TTL > _LONGEST_TTL_S:
+        if request.TTL > LONGEST_TTL_S:
             raise error(Status.OUT_OF_RANGE, "too large lease TTL")
         # The id is random, because a reused id could be mistaken for the lease that had it before.
         lease = request.ID or secrets.randbits(62) + 1

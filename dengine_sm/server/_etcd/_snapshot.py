@@ -14,7 +14,7 @@ from dengine_sm.server._etcd._kv import key_value
 
 _REVISION = Struct(">QcQ")
 _FIRST_NEW_LEASE = 1 << 62
-_LONGEST_TTL_S = 9_000_000_000
+LONGEST_TTL_S = 9_000_000_000
 """etcd's limit. A longer TTL overflows there, and its lease ends at once."""
 
 
@@ -62,6 +62,6 @@ def _etcd_ids(lease_ids: Set[int]) -> dict[int, int]:
 def _lease_row(etcd_id: int, lease: Lease) -> Pair:
     # etcd begins each TTL anew. Nobody renews a key's own TTL, so that gets only what is left.
     ttl_ms = lease.ttl_ms if lease.lease > 0 else lease.remaining_ms
-    ttl_s = min(max(1, math.ceil(ttl_ms / 1000)), _LONGEST_TTL_S)
+    ttl_s = min(max(1, math.ceil(ttl_ms / 1000)), LONGEST_TTL_S)
     stored = pb.StoredLease(ID=etcd_id, TTL=ttl_s)
     return etcd_id.to_bytes(8, "big"), stored.SerializeToString()

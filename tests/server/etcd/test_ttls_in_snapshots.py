@@ -96,3 +96,16 @@ async def test_each_key_keeps_its_time_to_live(tmp_path, monkeypatch):
 
     assert ttls_s == {b"leased": 901, b"long": 600, b"centuries": 9_000_000_000}
     assert found[b"leased"] == TAKEN_ID
+
+
+async def test_no_lease_is_granted_that_a_snapshot_would_shorten(tmp_path):
+    async with (
+        NodeBuilder(NodeConfig(node=NodeSection(data_dir=tmp_path))).build() as node,
+        NodeServer(node) as server,
+        Channel(server.address) as channel,
+    ):
+        longest = await ask(channel, pb.LeaseGrantRequest(TTL=9_000_000_000))
+        with pytest.raises(RpcError, match="too large lease TTL"):
+            await ask(channel, pb.LeaseGrantRequest(TTL=9_000_000_001))
+
+    assert longest.TTL == 9_000_000_000
