@@ -47,7 +47,7 @@ test: $(INSTALLED)
 	@$(MAKE) --no-print-directory -j3 lint bytecode
 	$(PYTEST) -m 'not slow'
 
-# The fast tests of the kernel, which is the first tier of the packages in CONTRIBUTING.md.
+# The fast tests of the node and of what it needs for any plugin.
 KERNEL_TESTS := $(addprefix tests/,adapters base config log node plugins snapshots storage) $(wildcard tests/test_*.py)
 test-kernel: $(INSTALLED)
 	$(PYTEST) -m 'not slow' $(KERNEL_TESTS)

@@ -48,7 +48,7 @@ def test_the_kit_names_it_too_and_blames_no_files(trial):
 
 
 def test_a_state_in_memory_needs_no_bounded_snapshots(trial):
-    with pytest.raises(pytest.skip.Exception, match="not bound: the state is in memory anyway"):
+    with pytest.raises(pytest.skip.Exception, match="not bound: the machine keeps no state"):
         CHECKS["SNAP-4"](None, trial)
 
 

@@ -211,7 +211,7 @@ class SnapshotChecks:
         may use 32 MiB more.
         """
         if not trial.subject.is_durable:
-            not_bound("the state is in memory anyway; a machine on disk declares what it survives")
+            not_bound("the machine keeps no state across a restart; see `survives`")
 
         if (items := _large_items(trial)) is None:
             what = "the memory for a snapshot of a large state"

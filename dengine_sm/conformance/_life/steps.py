@@ -37,7 +37,7 @@ _START_MOVED = attrs.evolve(START, words=f"{START.words}, on a path that ends wi
 _STOP = Action("the node stops", Host.stop)
 _RESTART = Action("the node restarts", Host.restart)
 _FLUSH = Action("the state is flushed", Host.flush)
-_SNAPSHOT = Action("the node takes a snapshot and purges its log", Host.snapshot)
+_SNAPSHOT = Action("the node takes a snapshot and trims its log", Host.snapshot)
 _DEFRAGMENT = Action("the node replaces its state from a new snapshot", Host.defragment)
 
 

@@ -333,8 +333,8 @@ class Shipper:
             return rounds.reached - 1
 
         logger.error(
-            "%d bytes of the log wait for the backup %s, which is too much room. They are purged, "
-            "so the backup will have a gap, and will resume from a new snapshot",
+            "%d bytes of the log wait for the backup %s, which is too much room. They are "
+            "trimmed, so the backup will have a gap, and will resume from a new snapshot",
             held_bytes,
             rounds.note.target,
         )

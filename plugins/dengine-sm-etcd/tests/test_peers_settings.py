@@ -153,7 +153,7 @@ def test_init_writes_private_files_and_overwrites_nothing(peers):
     printed = peers.init().output
 
     secret = peers.secret.read_text()
-    assert f"Copy {peers.secret} to 127.0.0.1 and 127.0.0.1" in printed
+    assert re.search(r"Copy \S+/secret to 127.0.0.1:\d+ and 127.0.0.1:\d+,", printed)
     assert secret.strip() not in printed
     modes = {stat.S_IMODE(one.stat().st_mode) for one in (peers.secret, peers.data(0) / "PEERS")}
     assert modes == {0o600}

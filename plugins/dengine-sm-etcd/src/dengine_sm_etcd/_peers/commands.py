@@ -98,7 +98,9 @@ def init(options: PeersLogOptions, as_json: bool) -> None:
     from dengine_sm_etcd._peers.host import initialize
 
     host = initialize(options).host
-    others = " and ".join(name_of(other) for other in options.hosts if other != host)
+    addresses = [other for other in options.hosts if other != host]
+    names = [name_of(address) for address in addresses]
+    others = " and ".join(names if len(set(names)) == len(names) else addresses)
     steps = [
         f"Copy {options.secret_file} to {others}, and keep it private.",
         "Create the directory that data= names on each of them. Do not run init there.",
