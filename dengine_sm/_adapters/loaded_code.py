@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
+from dengine_sm._adapters.traits import is_machine_class
 from dengine_sm._base.module_digests import MAIN, Loaded, digest, is_frozen, loaded
 
 CLASS = "<class>"
@@ -85,8 +86,10 @@ def _classes_of(machine: type) -> Iterator[str]:
     may run as `__main__` in one process and be imported in another.
     """
     for cls in machine.__mro__:
-        members = vars(cls)["__body__"].members if "__body__" in vars(cls) else vars(cls)
-        is_ours = "__backend__" in vars(cls)  # `Machine` and `Part`, which differ between releases
+        body = vars(cls).get("__body__")
+        members = vars(cls) if body is None else body.members
+        # Only `Machine` and `Part` themselves have no body, and they differ between releases.
+        is_ours = body is None and is_machine_class(cls)
         if not is_ours and any(not name.startswith("__") for name in members):
             module = loaded(cls.__module__)
             yield f"{cls.__qualname__}@{module.digest if module else digest(b'')}"

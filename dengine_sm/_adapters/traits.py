@@ -6,6 +6,7 @@ A machine that does not declare its kind is classified by its methods and its `s
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any, TypeGuard
 
 import attrs
 
@@ -36,6 +37,17 @@ def traits_of(machine: object) -> Traits:
     """Return a machine's `__traits__`; if it has none, guess its kind."""
     declared = attribute(machine, "__traits__")
     return declared if isinstance(declared, Traits) else _guessed_traits(machine)
+
+
+def is_application(machine: object) -> bool:
+    """Tell whether a state machine or a class declares the kind of a `Machine`."""
+    declared = attribute(machine, "__traits__")
+    return isinstance(declared, Traits) and declared.kind is MachineKind.APPLICATION
+
+
+def is_machine_class(found: object) -> TypeGuard[type[Any]]:
+    """Tell whether an object is a `Machine` or `Part` class, without importing `application`."""
+    return isinstance(found, type) and is_application(found)
 
 
 def _guessed_traits(machine: object) -> Traits:

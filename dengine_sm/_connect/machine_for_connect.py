@@ -45,9 +45,8 @@ class Settings:
 class Connectable(Protocol):
     """The interface through which `connect` uses a state machine of either kind.
 
-    A `Machine` class returns its `Connectable` from `__hosted__()`. A custom state machine is
-    wrapped in a `CustomMachine`. Two `Connectable` objects are equal if they have the same class
-    and options.
+    A `Machine` class is wrapped in a `TypedMachine`, and a custom state machine in a
+    `CustomMachine`. Two `Connectable` objects are equal if they have the same class and options.
     """
 
     @property

@@ -205,10 +205,10 @@ async def _nodes_behind(node: Node, erased: int) -> list[str]:
 
 
 async def _erase_in_state(node: Node) -> None:
-    if service := attribute(machine_of(node), "__service__"):
-        # The service is a `ServerPart`. `server/_part.py` is not imported for it, because the
-        # server imports this module.
-        await service().erase(node)
+    if core_of(node).traits.kind is MachineKind.APPLICATION:
+        from dengine_sm._tools.application.purge import erase_in_rows
+
+        await erase_in_rows(node)
     elif core_of(node).traits.kind is MachineKind.KEY_VALUE:
         await _delete_expired_keys(node)
         # A compaction keeps the values that its own revision has overwritten, so a put and a

@@ -11,6 +11,7 @@ from contextlib import closing
 
 import attrs
 
+from dengine_sm._adapters.traits import is_machine_class
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._base.reporting.library_errors import catchable
@@ -91,7 +92,7 @@ def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachin
     data_dir = config.node.data_dir
     backend, _, storage = stored_by(data_dir).partition(ON)
     if machine is not None:
-        is_on_engine = bool(storage) and hasattr(machine, "__backend__")
+        is_on_engine = bool(storage) and is_machine_class(machine)
         return attrs.evolve(section, storage=storage) if is_on_engine else None
 
     if backend in ("", *DEFAULT_STORAGE):

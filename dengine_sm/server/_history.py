@@ -10,6 +10,7 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._adapters.traits import is_application
 from dengine_sm._base.concurrency.threads import Worker, in_thread
 from dengine_sm._base.system.scratch import scratch_directory
 from dengine_sm._base.text.inputs import printable
@@ -22,8 +23,7 @@ from dengine_sm._tools.history.wire import pieces_of
 from dengine_sm.errors import ConfigError, DEngineError, StorageError
 from dengine_sm.log._embedded import time_at
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
-from dengine_sm.server._part import part_of
+from dengine_sm.node._internal import core_of, machine_of
 
 
 async def purge(node: Node) -> node_pb.PurgeResponse:
@@ -98,9 +98,11 @@ def _pieces(node: Node, since: Moment | None, until: Moment | None) -> Generator
         open_source(node.config, scratch) as source,
     ):
         log_range = range_of(source, since, until)
-        if (part := part_of(node)) is not None:
+        if is_application(machine_of(node)):
+            from dengine_sm._tools.application.past_marks import later_marks
+
             try:
-                log_range = attrs.evolve(log_range, later_marks=(*part.later_marks(log_range),))
+                log_range = attrs.evolve(log_range, later_marks=(*later_marks(log_range),))
             except StorageError as exc:
                 log_range = attrs.evolve(log_range, marks_error=printable(str(exc)))
         yield from pieces_of(log_range)

@@ -1,7 +1,6 @@
 """The metrics of a node and its server, in the text format of Prometheus."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import accumulate
 from typing import Any
 
 import attrs
@@ -14,14 +13,14 @@ from prometheus_client.core import (
     Metric,
 )
 
-from dengine_sm._base.reporting.histogram import BOUNDS_S, Durations
+from dengine_sm._adapters.traits import is_application
+from dengine_sm._base.reporting.histogram import Durations, buckets_of
 from dengine_sm._base.version import VERSION
 from dengine_sm._rpc import Status
 from dengine_sm.node import Node
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import core_of, machine_of
 from dengine_sm.server._http import Traffic
 from dengine_sm.server._overload import shed_calls
-from dengine_sm.server._part import part_of
 
 
 @attrs.frozen(eq=False)
@@ -36,13 +35,12 @@ class _Families:
 
 def node_families(node: Node, is_ready: bool, machine: Mapping[str, Any] | None) -> list[Metric]:
     """Return a node's own metrics. `machine` is the result of `Node.describe_machine`."""
-    part = part_of(node)
-    return [
-        *_node_metrics(node, is_ready),
-        *_tasks(machine),
-        *_idempotency_keys(machine),
-        *(part.metrics(node) if part else ()),
-    ]
+    families = [*_node_metrics(node, is_ready), *_tasks(machine), *_idempotency_keys(machine)]
+    if is_application(machine_of(node)):
+        from dengine_sm.server._application.metrics import metrics
+
+        families += metrics(node)
+    return families
 
 
 def metrics_text(families: list[Metric], traffic: Traffic | None) -> bytes:
@@ -201,11 +199,6 @@ def _idempotency_keys(machine: Mapping[str, Any] | None) -> Iterator[Metric]:
 def _histogram(name: str, text: str, durations: Durations) -> Metric:
     buckets = buckets_of(durations.counts)
     return HistogramMetricFamily(name, text, buckets=buckets, sum_value=durations.sum_s)
-
-
-def buckets_of(counts: list[int]) -> list[tuple[str, float]]:
-    """Return the counts of `Durations` as the cumulative buckets of Prometheus."""
-    return list(zip([*map(str, BOUNDS_S), "+Inf"], accumulate(counts), strict=True))
 
 
 def _calls(traffic: Traffic) -> Iterator[Metric]:

@@ -42,7 +42,8 @@ from dengine_sm.kv._users import ROOT
 from dengine_sm.log._envelopes import SESSION_UNKNOWN, Envelope
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
-from dengine_sm.server._calls import command_result, commands_of
+from dengine_sm.server._calls import commands_of
+from dengine_sm.server._results import command_result
 
 if TYPE_CHECKING:
     from dengine_sm.server._access import Access

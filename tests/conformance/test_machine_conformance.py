@@ -140,3 +140,12 @@ def test_a_wrong_target_is_refused(arguments: str, message: str, monkeypatch) ->
 
     assert result.exit_code not in (0, 1)
     assert message in result.output
+
+
+@pytest.mark.slow
+def test_an_installed_machine_is_checked_with_its_own_commands(run, tmp_path) -> None:
+    finished = run(
+        "dengine-sm conformance tally --profile quick -- -k 'apply_1 or det_1'", tmp_path
+    )
+
+    assert "2 passed" in finished.stdout, finished.stdout + finished.stderr

@@ -19,7 +19,7 @@ from dengine_sm._adapters.simple.definition import (
     violation,
 )
 from dengine_sm._adapters.simple.runner import Runner
-from dengine_sm._adapters.traits import CUSTOM
+from dengine_sm._adapters.traits import CUSTOM, is_machine_class
 from dengine_sm._base.signatures import signature_of
 from dengine_sm.contract import BaseStateMachine, PlainStateMachine, Survives
 from dengine_sm.errors import QueryError
@@ -36,10 +36,10 @@ def is_plain(cls: object) -> bool:
     `StateMachine` needs all four and `snapshot_format` to count. A class that is evidently a
     whole `StateMachine` or a `Machine` never counts.
     """
-    if not isinstance(cls, type) or issubclass(cls, BaseStateMachine):
+    if not isinstance(cls, type) or issubclass(cls, BaseStateMachine) or is_machine_class(cls):
         return False
     has = partial(hasattr, cls)
-    if has("__hosted__") or (has("apply_chunk") and (has("last_applied") or has("__getattr__"))):
+    if has("apply_chunk") and (has("last_applied") or has("__getattr__")):
         return False
     if has("apply_chunk") or has("__getattr__"):  # it may be, or wrap, a whole `StateMachine`
         return all(map(has, [*METHODS, "snapshot_format"]))

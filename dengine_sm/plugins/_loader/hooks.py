@@ -47,7 +47,7 @@ class Backend:
     summary: str = ""
     """One line for `dengine-sm backends`."""
     workload: Callable[[], Any] | None = None
-    """Returns the `Workload` of the conformance kit; None for a key-value machine."""
+    """Returns the `Workload` of the conformance kit; None for a key-value store or a `Machine`."""
     on_engine: Callable[[Path, Any, Any], StateMachine] | None = None
     """Constructs a machine that runs on any storage; None if the machine has its own storage.
 

@@ -17,9 +17,9 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of, read_machine
 from dengine_sm.server._application.encoded_query import run_query
-from dengine_sm.server._calls import command_result
 from dengine_sm.server._key_value.errors import InvalidRequestError
 from dengine_sm.server._key_value.quota import Space
+from dengine_sm.server._results import command_result
 
 T = TypeVar("T")
 

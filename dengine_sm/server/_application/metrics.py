@@ -6,14 +6,13 @@ from collections.abc import Iterator
 
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 
-from dengine_sm._base.reporting.histogram import BOUNDS_S
+from dengine_sm._base.reporting.histogram import BOUNDS_S, buckets_of
 from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm.application._model.operations import Query
 from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime.call_metrics import OUTCOMES, CallMetrics, Series
 from dengine_sm.node import Node
 from dengine_sm.node._internal import machine_of
-from dengine_sm.server._metrics import buckets_of
 
 
 def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:

@@ -13,6 +13,7 @@ from support.virtual_time import VirtualStore
 
 from dengine_sm import DEngineError, DeployPending, NotRunningError, UniqueViolation
 from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._connect.application.machine import TypedMachine
 from dengine_sm._connect.election.fingerprint import GivesWay, fingerprint_of
 from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
@@ -81,7 +82,7 @@ class Hosts:
 
     def _processes(self, machine, path):
         directory = resolve(path).as_service()
-        description = machine.__hosted__().describe()
+        description = TypedMachine(machine).describe()
         own = Candidate(fingerprint_of(description, directory))
         self.worker = WorkerState(description, directory, own)
         return LiveProcesses(self.worker)
