@@ -27,7 +27,6 @@ import attrs
 
 from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._base.concurrency.threads import in_thread
-from dengine_sm._base.old_formats import adapter
 from dengine_sm._base.system.scratch import temporary_directory
 from dengine_sm._base.system.shortage import is_shortage
 from dengine_sm._tools.missing_options import source_for_tool
@@ -49,7 +48,7 @@ from dengine_sm.log._version_entries import first_change, split_by_version
 from dengine_sm.node._state.carried_files import comparison_with_ranges
 from dengine_sm.node._state.checks import check_formats
 from dengine_sm.node._state.data_directory import DataDirectory, hand_to_owner
-from dengine_sm.node._state.formats import EarlierDirectory, is_first_release, refuse_foreign
+from dengine_sm.node._state.formats import is_first_release, refuse_foreign
 from dengine_sm.node._state.noted_options import (
     options_in,
     require_options,
@@ -99,7 +98,9 @@ async def survey(config: NodeConfig, machine: Any = None) -> Survey:
     with closing(DataDirectory(config.node.data_dir)) as directory:
         directory.open_to_read()
         if is_first_release(directory.path):
-            return Survey(*await in_thread(adapter(EarlierDirectory).survey, directory.path))
+            from dengine_sm.node._first_release import directory as first_release
+
+            return Survey(*await in_thread(first_release.survey, directory.path))
 
         problem = ""
         try:
@@ -258,7 +259,8 @@ def copy_files(source: Path, target: Path) -> None:
 async def _recover_first_release(
     data_dir: Path, source: MachineSource, from_state: bool
 ) -> tuple[LogId, Path]:
-    first_release = adapter(EarlierDirectory)
+    from dengine_sm.node._first_release import directory as first_release
+
     remains = Survey(*await in_thread(first_release.survey, data_dir))
     last = remains.from_state if from_state else remains.from_log
     if isinstance(last, str):

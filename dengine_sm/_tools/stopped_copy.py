@@ -10,7 +10,6 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.concurrency.threads import in_thread
-from dengine_sm._base.old_formats import adapter
 from dengine_sm._base.system.os_errors import needing
 from dengine_sm._tools.history.shared_log import unopened_log
 from dengine_sm._tools.recover import copy_files, scratch_for
@@ -20,11 +19,11 @@ from dengine_sm.files import storage_errors
 from dengine_sm.log._embedded import segment_paths
 from dengine_sm.node import Node
 from dengine_sm.node._builder import NodeBuilder
+from dengine_sm.node._first_release import UPGRADING
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
 from dengine_sm.node._state import formats
 from dengine_sm.node._state.data_directory import DataDirectory
-from dengine_sm.node._state.formats import EarlierDirectory
 from dengine_sm.plugins._loader.source import MachineSource
 from dengine_sm.snapshots import SnapshotStore
 
@@ -67,8 +66,10 @@ def _copy_directory(directory: DataDirectory, target: Path) -> None:
     folders = [directory.log, directory.state]
     with storage_errors(directory.path, f"copy it to {target}"), ExitStack() as stack:
         if formats.is_first_release(directory.path):
-            stack.enter_context(adapter(EarlierDirectory).locked(directory.path))
-            names = "snapshots", "state_machine", formats.UPGRADING
+            from dengine_sm.node._first_release import directory as first_release
+
+            stack.enter_context(first_release.locked(directory.path))
+            names = "snapshots", "state_machine", UPGRADING
             folders += [directory.path / name for name in names]
         else:
             (target / "snapshots").mkdir()

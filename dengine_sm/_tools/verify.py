@@ -9,7 +9,6 @@ from pathlib import Path
 import attrs
 
 from dengine_sm._base.format_names import check_known, other_machine
-from dengine_sm._base.old_formats import adapter
 from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm._base.system.scratch import temporary_directory
 from dengine_sm._base.system.shortage import is_shortage
@@ -21,10 +20,10 @@ from dengine_sm.errors import ConfigError, SnapshotError, StorageError, StorageF
 from dengine_sm.files import DirectoryLock, is_clutter, remove_directory, storage_errors
 from dengine_sm.log._embedded import check_log, segment_paths
 from dengine_sm.node._backup.reader import DAMAGE, InContinuousBackup, despite_expiry, in_target
+from dengine_sm.node._finding import Finding
 from dengine_sm.node._snapshots.trial_install import NotCheckedError, try_install
 from dengine_sm.node._state import formats
 from dengine_sm.node._state.data_directory import reached_in
-from dengine_sm.node._state.formats import EarlierDirectory, Finding
 from dengine_sm.node._state.noted_options import options_in, require_options
 from dengine_sm.plugins._loader.source import MachineSource
 from dengine_sm.snapshots import ByteStream, PublishedSnapshot, SnapshotStore, describe
@@ -97,12 +96,13 @@ def verify_directory(data_dir: Path, installer: Installer | None = None) -> Iter
         StorageError: a node is running in the directory, or it cannot be read.
     """
     with DirectoryLock(data_dir).held(is_reader=True):
-        is_first_release = formats.is_first_release(data_dir)
-        findings = (
-            adapter(EarlierDirectory).verify(data_dir)
-            if is_first_release
-            else _verify(data_dir, installer)
-        )
+        if formats.is_first_release(data_dir):
+            from dengine_sm.node._first_release import directory as first_release
+
+            findings = first_release.verify(data_dir)
+        else:
+            findings = _verify(data_dir, installer)
+
         text = "nothing was verified: it has no snapshot, and its log is stored elsewhere"
         yield next(findings, Finding(data_dir, None, f"{data_dir}: {text}"))
         yield from findings

@@ -21,7 +21,7 @@ from dengine_sm._tools import move
 from dengine_sm._tools.history.shared_log import OnServers
 from dengine_sm.config import LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import ConfigError
-from dengine_sm.node._state.formats import Finding
+from dengine_sm.node._finding import Finding
 from dengine_sm.plugins._locations.log_urls import located
 
 # ruff: noqa: F811 - the imported fixtures

@@ -8,12 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from io import FileIO
 from pathlib import Path
-from typing import Protocol
 
 import attrs
 
 from dengine_sm._base.format_names import check_known
-from dengine_sm._base.old_formats import adapter
 from dengine_sm._base.system.scratch import temporary_directory
 from dengine_sm._tools.history import bolt, etcd_import
 from dengine_sm._tools.history.compression import Resumed, decompressed
@@ -31,18 +29,6 @@ from dengine_sm.snapshots import (
 from dengine_sm.snapshots._options_header import split_options
 
 logger = logging.getLogger("dengine_sm.snapshots")
-
-
-class EarlierBackup(Protocol):
-    """Reads the `.dsnap` files of release d706cf8."""
-
-    def check_backup(self, stream: ByteStream) -> SnapshotMetadata:
-        """Compare a `.dsnap` file with its checksums."""
-
-    def convert_backup(
-        self, stream: ByteStream, store: SnapshotStore, now_ms: int
-    ) -> PublishedSnapshot:
-        """Publish a `.dsnap` file as a snapshot; the remaining TTLs count from `now_ms`."""
 
 
 class _Backup(Resumed):
@@ -79,7 +65,9 @@ def check_archive(backup: ByteStream) -> SnapshotMetadata:
     """Compare a backup with its checksums, or raise `SnapshotError`."""
     stream = _Backup(backup)
     if stream.is_dsnap:
-        return adapter(EarlierBackup).check_backup(stream)
+        from dengine_sm.node._first_release.convert import check_backup
+
+        return check_backup(stream)
     if stream.is_etcd:
         with temporary_directory() as scratch:
             return attrs.evolve(_convert_etcd(stream, scratch)[0], format="etcd")
@@ -97,7 +85,9 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
     store = SnapshotStore(directory)
     store.open()
     if backup.is_dsnap:
-        return adapter(EarlierBackup).convert_backup(backup, store, time.time_ns() // 10**6)
+        from dengine_sm.node._first_release.convert import convert_backup
+
+        return convert_backup(backup, store, time.time_ns() // 10**6)
 
     snapshot_dir = store.new_directory("restored")
     if backup.is_etcd:

@@ -190,7 +190,10 @@ class Replay(Evaluation):
 
 
 def replay(state: ApplicationState, block: EntryBlock, start: int, applying: Applying) -> int:
-    """Replay the old entries of a block from `start` on; this implements `EarlierLog`."""
+    """Apply the block's logged calls from `start` on, and return the next position in it.
+
+    It stops after the entry that switches the log from calls to effects.
+    """
     context = copy_context()
     context.run(IS_REPLAYING.set, True)
     context.run(GROWS_AS_RELEASED.set, True)

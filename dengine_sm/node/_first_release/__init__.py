@@ -18,3 +18,5 @@ In a cluster, the first node converts the newest snapshot and the later messages
 directory; if they are damaged, it stops and leaves the stream unchanged. It then fences the old
 nodes, uploads the new snapshot, downloads it to verify the checksum, and publishes it.
 """
+
+UPGRADING = "upgrade-in-progress"

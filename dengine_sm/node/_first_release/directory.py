@@ -33,9 +33,9 @@ from dengine_sm.files import (
     sync_path,
 )
 from dengine_sm.log._embedded import create_log, data_loss
-from dengine_sm.node._first_release import archive, kv, log
+from dengine_sm.node._finding import Finding
+from dengine_sm.node._first_release import UPGRADING, archive, kv, log
 from dengine_sm.node._first_release.convert import convert, logger, wrong_machine
-from dengine_sm.node._state.formats import UPGRADING, Finding
 from dengine_sm.plugins._loader.source import MachineSource
 
 _KEPT = "before-upgrade"

@@ -7,72 +7,21 @@ replacing it would lose data.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, suppress
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
-
-import attrs
 
 from dengine_sm._base.system.shortage import is_shortage, matching, suppress_unless_shortage
-from dengine_sm.contract import LogId
 from dengine_sm.errors import DataLossError, SnapshotError, SnapshotFormatError, StorageError
 from dengine_sm.files import read_file, storage_errors
 from dengine_sm.log._embedded import check_version
+from dengine_sm.node._first_release import UPGRADING
 from dengine_sm.node._state.data_directory import DataDirectory, _read_record
 from dengine_sm.snapshots import describe
-
-UPGRADING = "upgrade-in-progress"
-
 
 _DIGITS = "[0-9]" * 20
 _SEGMENTS = f"log/{_DIGITS}.log"
 _SNAPSHOTS = f"snapshots/{_DIGITS}-{_DIGITS}"
 _OWN = (_SEGMENTS, _SNAPSHOTS, "log/SYNCED", "log/NODE")
-
-
-@attrs.frozen
-class Finding:
-    """The result of verifying one part of a data directory, such as a snapshot or the log."""
-
-    path: Path
-    last: LogId | None
-    """The id of the last entry in the verified snapshot or log; None if that part is damaged."""
-    problem: str | None = None
-
-
-class EarlierDirectory(Protocol):
-    """Reads and migrates a data directory of the first release; see `is_first_release`."""
-
-    def locked(self, data_dir: Path) -> AbstractContextManager[None]:
-        """Return a context that locks the directory against nodes of the first release."""
-
-    def check_log_engine(self, data_dir: Path, *, is_embedded: bool) -> None:
-        """Refuse a directory that is in use, or that was written with another kind of log."""
-
-    def verify(self, data_dir: Path) -> Iterator[Finding]:
-        """Read all snapshots and the log; change nothing."""
-
-    def survey(self, data_dir: Path) -> tuple[str, LogId | str, str]:
-        """Examine the directory for `dengine-sm recover`, and return three findings.
-
-        The first is what is wrong with the log, or empty. The second is the last entry that can be
-        recovered, or why there is none. The third says why the stored state cannot be used.
-        """
-
-    async def migrate(
-        self, data_dir: Path, source: Any, now_ms: int, *, is_recovery: bool = False
-    ) -> Path:
-        """Convert the directory to the present layout; return where the original files are kept.
-
-        The caller has locked the directory. `source` is the `MachineSource` of the node's machine.
-        """
-
-    def set_aside(self, data_dir: Path) -> None:
-        """Move the first release's files into a subdirectory, for a node that uses a shared log.
-
-        Such a node needs no migration, because it gets the converted state from the shared log.
-        """
 
 
 def _has(data_dir: Path, *patterns: str) -> bool:
