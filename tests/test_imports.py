@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import pkgutil
 import re
 import subprocess
 import sys
@@ -19,7 +20,7 @@ def python(code):
 
 def test_importing_the_package_loads_nothing_heavy():
     heavy = {"google.protobuf", "rich", "click", "pytest", "hypothesis", "jinja2", "cattrs"}
-    heavy |= {"asyncio", "attrs", "inspect"}  # each probe of a container imports the package
+    heavy |= {"asyncio", "attrs", "ast", "inspect"}  # each probe of a container imports the package
 
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
 
@@ -47,6 +48,25 @@ def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     for name in module.__all__:
         assert getattr(module, name) is getattr(importlib.import_module(homes[name]), name), name
     assert {*module.__all__} <= {*dir(module)}
+
+
+@pytest.mark.parametrize("package", ["", ".application", ".client", ".log", ".storage"])
+def test_a_package_gives_its_public_modules_as_attributes(package, monkeypatch):
+    module = importlib.import_module(f"dengine_sm{package}")
+    names = [one.name for one in pkgutil.iter_modules(module.__path__) if one.name[0] != "_"]
+    expected = [importlib.import_module(f"{module.__name__}.{name}") for name in names]
+    for name in {*names} - {"failures"}:  # `application` imports that one itself
+        monkeypatch.delattr(module, name)
+
+    assert expected == [getattr(module, name) for name in names]
+
+
+@pytest.mark.slow
+def test_lazy_loader_can_import_everything_at_once_without_the_kit(monkeypatch):
+    monkeypatch.setenv("EAGER_IMPORT", "1")
+    loaded = "'dengine_sm.server._server' in sys.modules, 'hypothesis' in sys.modules"
+
+    assert python(f"import sys, dengine_sm; print({loaded})") == "True False"
 
 
 @pytest.mark.slow

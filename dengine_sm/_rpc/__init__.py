@@ -12,7 +12,7 @@ async with Server({"/demo.Greeter/Greet": greet}) as server, Channel(server.addr
 
 from typing import TYPE_CHECKING
 
-from dengine_sm._base.lazy import import_on_use
+import lazy_loader
 
 if TYPE_CHECKING:
     from dengine_sm._rpc._call import Call, Handler, Later, StreamHandler
@@ -38,12 +38,16 @@ __all__ = [
     "client_host",
 ]
 
-import_on_use(
-    __name__,
-    "_rpc._messages",
-    "_rpc._limits",
-    "_rpc._client",
-    "_rpc._call",
-    "_rpc._web",
-    "_rpc._server",
-)
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __getattr__, __dir__, _ = lazy_loader.attach(
+        __name__,
+        submodules=["api", "etcd"],
+        submod_attrs={
+            "_call": ["Call", "Handler", "Later", "StreamHandler"],
+            "_client": ["Channel", "ClientCall", "NotSentError"],
+            "_limits": ["Limits"],
+            "_messages": ["RpcError", "Status"],
+            "_server": ["Server"],
+            "_web": ["WebHandler", "client_host"],
+        },
+    )

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from dengine_sm._base.lazy import import_on_use
+import lazy_loader
 
 if TYPE_CHECKING:
     from dengine_sm.client._client import Client
@@ -10,4 +10,9 @@ if TYPE_CHECKING:
 
 __all__ = ["BlockingClient", "BlockingSession", "Client"]
 
-import_on_use(__name__, "client._client", "client.blocking")
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __getattr__, __dir__, _ = lazy_loader.attach(
+        __name__,
+        submodules=["blocking", "coordination", "watch"],
+        submod_attrs={"_client": ["Client"], "blocking": ["BlockingClient", "BlockingSession"]},
+    )

@@ -18,6 +18,11 @@ _answer_votes.py        the votes of hosts whose answers have differed
 All other modules are parts of the log of a cluster; `shared.py` says how they fit together.
 """
 
-from dengine_sm._base.lazy import import_on_use
+from typing import TYPE_CHECKING
 
-import_on_use(__name__)
+import lazy_loader
+
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __getattr__, __dir__, _ = lazy_loader.attach(
+        __name__, submodules=["contract", "shared", "store"]
+    )

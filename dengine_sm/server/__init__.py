@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from dengine_sm._base.lazy import import_on_use
+import lazy_loader
 
 if TYPE_CHECKING:
     from dengine_sm.server._access import Access
@@ -10,4 +10,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Access", "NodeServer"]
 
-import_on_use(__name__, "server._access", "server._server")
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __getattr__, __dir__, _ = lazy_loader.attach(
+        __name__, submod_attrs={"_access": ["Access"], "_server": ["NodeServer"]}
+    )

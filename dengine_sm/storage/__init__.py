@@ -25,6 +25,9 @@ _overlay.py         changes that are not written yet, with savepoints
 _deadlines.py       rows ordered by the time at which they are due
 """
 
-from dengine_sm._base.lazy import import_on_use
+from typing import TYPE_CHECKING
 
-import_on_use(__name__)
+import lazy_loader
+
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __getattr__, __dir__, _ = lazy_loader.attach(__name__, submodules=["engine"])

@@ -31,13 +31,13 @@ from dengine_sm import (
     query,
 )
 from dengine_sm._rpc import Channel, RpcError, Status
+from dengine_sm._rpc.etcd import SERVICES
 from dengine_sm.application import Application
 from dengine_sm.cli import main
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.config import NodeSection
 from dengine_sm.kv import CompareAndSwap, Delete, Put, decode_command, encode_command
 from dengine_sm.server import NodeServer, _http
-from dengine_sm.server._etcd import SERVICES
 from dengine_sm.server._etcd._gateway import _methods
 from dengine_sm.server._server import _OWN_SERVICES
 from dengine_sm.snapshots import checksum_of

@@ -23,11 +23,12 @@ from support.ports import free_port, reserved_ports
 
 from dengine_sm import Machine, NodeBuilder, NodeConfig, command, connect_async, query
 from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc.etcd import SERVICES
 from dengine_sm.client import Client
 from dengine_sm.config import ENV_PREFIX, NodeSection, ServerSection, config_to_toml
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.server import Access, NodeServer, _http, _machine
-from dengine_sm.server._etcd import SERVICES, _gateway
+from dengine_sm.server._etcd import _gateway
 from dengine_sm.server._monitoring import HEALTH_CHECKS, Monitoring
 from dengine_sm.server._server import _OWN_SERVICES
 from dengine_sm.server._standard import service

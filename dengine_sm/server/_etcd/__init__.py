@@ -47,19 +47,3 @@ A node that is cut off from its log behaves like an etcd member without a leader
 - Serializable reads, `MemberList` and `Alarm` are answered from what the node knows.
 - `Status` reports leader 0, and `etcdserver: no leader` in `errors`.
 """
-
-from typing import TYPE_CHECKING
-
-from dengine_sm._base.lazy import import_on_use
-
-if TYPE_CHECKING:
-    from dengine_sm._rpc.etcd import SERVICES
-    from dengine_sm.server._etcd._errors import refusal
-    from dengine_sm.server._etcd._gateway import Gateway
-    from dengine_sm.server._etcd._services import Etcd
-
-__all__ = ["SERVICES", "Etcd", "Gateway", "refusal"]
-
-import_on_use(
-    __name__, "_rpc.etcd", "server._etcd._errors", "server._etcd._services", "server._etcd._gateway"
-)
