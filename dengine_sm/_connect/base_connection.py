@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, Self, cast
 from dengine_sm._base.concurrency.loop_thread import is_own_thread
 from dengine_sm._base.concurrency.threads import in_daemon
 from dengine_sm._base.concurrency.unawaited import watched_call
-from dengine_sm._base.lazy import LazyModule
 from dengine_sm._connect import late_imports
 from dengine_sm._connect.dropped import warn_when_dropped
 from dengine_sm._connect.metrics import Collector
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
     from prometheus_client import registry
 
     from dengine_sm._connect.calls.dispatcher import Dispatcher
-else:
-    registry = LazyModule("prometheus_client.registry")
 
 _OWN_THREAD = "a blocking connection cannot be used in a command: the node would wait for itself"
 _DOWN = """\

@@ -11,7 +11,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from dengine_sm._base.concurrency.loop_thread import LoopThread
-from dengine_sm._base.lazy import LazyModule
 from dengine_sm._base.reporting import tracing
 from dengine_sm.client._client import Client
 from dengine_sm.client.coordination import Election, Leadership, Lease, Lock
@@ -22,8 +21,6 @@ from dengine_sm.node._session import Once, Session
 
 if TYPE_CHECKING:
     from dengine_sm import application
-else:
-    application = LazyModule("dengine_sm.application")
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -19,10 +19,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection,
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import islice, takewhile
 from operator import itemgetter
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dengine_sm._adapters.capabilities import Capabilities
-from dengine_sm._base.lazy import LazyModule
 from dengine_sm.contract import ReadConsistency
 from dengine_sm.errors import NotRunningError, RevisionError
 from dengine_sm.kv import Event, Range
@@ -34,10 +33,6 @@ from dengine_sm.server._key_value.previous_values import Copies, Copy
 from dengine_sm.server._key_value.range_index import RangeIndex
 
 # The server of a custom state machine does not load the key-value store.
-if TYPE_CHECKING:
-    from dengine_sm.kv import _machine as _kv
-else:
-    _kv = LazyModule("dengine_sm.kv._machine")
 
 _UNREAD_BYTES = 4 << 20
 """The size limit of the unread changes that are kept for one watcher.
@@ -268,7 +263,9 @@ class Feed:
 
         Call this before each advance of `revision`.
         """
-        self._copies.erase(_kv.last_purge(machine_of(self._node), self.revision))
+        from dengine_sm.kv._machine import last_purge
+
+        self._copies.erase(last_purge(machine_of(self._node), self.revision))
 
     def _stop(self, failure: Exception | None) -> None:
         task, self._task = self._task, None
@@ -316,10 +313,12 @@ class Feed:
             abridged = _Abridged(copy, holders)
 
         def read(can: Capabilities, start: int) -> tuple[int, list[Event]]:
+            from dengine_sm.kv._machine import abridged_page, can_abridge
+
             nonlocal abridged
             abridged = None
-            if _kv.can_abridge(can.machine):
-                return _kv.abridged_page(can.machine, start, key, end, max_bytes, copy_values)
+            if can_abridge(can.machine):
+                return abridged_page(can.machine, start, key, end, max_bytes, copy_values)
             if watcher is None:
                 return can.events(start, key, end)
             return can.events_page(start, key, end, max_bytes)
@@ -468,8 +467,10 @@ class Feed:
             return encode(completed(events, copy.read, _UNREAD_BYTES))
 
         def read_history(can: Capabilities) -> list[tuple[int, bytes]]:
-            assert _kv.can_abridge(can.machine)
-            return encode(_kv.completed_events(can.machine, events, _UNREAD_BYTES))
+            from dengine_sm.kv._machine import can_abridge, completed_events
+
+            assert can_abridge(can.machine)
+            return encode(completed_events(can.machine, events, _UNREAD_BYTES))
 
         changes = None
         if revision in watcher.copies:
