@@ -17,31 +17,37 @@ specifies all four, and `plugins/_loader/__init__.py` lists the steps in which t
 plugin.
 """
 
+from typing import TYPE_CHECKING
+
+import lazy_loader
+
 from dengine_sm._base.text.password_masking import without_secrets
-from dengine_sm.plugins._loader.discovery import (
-    BUNDLED_SCHEMES,
-    find,
-    find_by_scheme,
-    installed,
-    installed_spelling,
-)
-from dengine_sm.plugins._loader.entry_points import Installed, Plug, UrlPlug
-from dengine_sm.plugins._loader.hooks import (
-    GROUP,
-    Backend,
-    BackupBackend,
-    CliCommand,
-    LocalServers,
-    LogBackend,
-    NoOptions,
-    dengine_sm_backends,
-    dengine_sm_backup_targets,
-    dengine_sm_commands,
-    dengine_sm_commit_logs,
-    hookimpl,
-    hookspec,
-)
-from dengine_sm.plugins._loader.options import structure_options
+
+if TYPE_CHECKING:
+    from dengine_sm.plugins._loader.discovery import (
+        BUNDLED_SCHEMES,
+        find,
+        find_by_scheme,
+        installed,
+        installed_spelling,
+    )
+    from dengine_sm.plugins._loader.entry_points import Installed, Plug, UrlPlug
+    from dengine_sm.plugins._loader.hooks import (
+        GROUP,
+        Backend,
+        BackupBackend,
+        CliCommand,
+        LocalServers,
+        LogBackend,
+        NoOptions,
+        dengine_sm_backends,
+        dengine_sm_backup_targets,
+        dengine_sm_commands,
+        dengine_sm_commit_logs,
+        hookimpl,
+        hookspec,
+    )
+    from dengine_sm.plugins._loader.options import structure_options
 
 __all__ = [
     "BUNDLED_SCHEMES",
@@ -68,3 +74,35 @@ __all__ = [
     "structure_options",
     "without_secrets",
 ]
+
+if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any name
+    __dir__ = __all__.copy
+    __getattr__, _, _ = lazy_loader.attach(
+        __name__,
+        submod_attrs={
+            "_loader.discovery": [
+                "BUNDLED_SCHEMES",
+                "find",
+                "find_by_scheme",
+                "installed",
+                "installed_spelling",
+            ],
+            "_loader.entry_points": ["Installed", "Plug", "UrlPlug"],
+            "_loader.hooks": [
+                "GROUP",
+                "Backend",
+                "BackupBackend",
+                "CliCommand",
+                "LocalServers",
+                "LogBackend",
+                "NoOptions",
+                "dengine_sm_backends",
+                "dengine_sm_backup_targets",
+                "dengine_sm_commands",
+                "dengine_sm_commit_logs",
+                "hookimpl",
+                "hookspec",
+            ],
+            "_loader.options": ["structure_options"],
+        },
+    )

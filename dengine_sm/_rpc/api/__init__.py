@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from importlib.resources import files
 from typing import Any, TypeVar
 
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
@@ -24,6 +23,9 @@ def read_descriptors(package: str, name: str) -> tuple[DescriptorPool, list[str]
     Returns:
         The pool, and the names of the `.proto` files.
     """
+    # Only a server reads descriptors, so a client's start is spared this import.
+    from importlib.resources import files
+
     pool = DescriptorPool()
     proto_files = FileDescriptorSet.FromString(files(package).joinpath(name).read_bytes()).file
     for file in proto_files:
