@@ -38,7 +38,9 @@ def test_the_import_hook_never_initializes_sysconfig_itself():
     assert python(f"import pytest, dengine_sm; {ask_no_more}; import dengine_sm.kv, wave") == ""
 
 
-@pytest.mark.parametrize("package", ["", ".kv", "._rpc", ".client", ".cli", ".node", ".server"])
+@pytest.mark.parametrize(
+    "package", ["", ".kv", "._rpc", ".client", ".cli", ".node", ".plugins", ".server"]
+)
 def test_a_package_gives_at_first_use_what_it_shows_to_type_checkers(package):
     module = importlib.import_module(f"dengine_sm{package}")
     tree = ast.parse(Path(module.__file__).read_text())
@@ -89,7 +91,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     ("words", "unwanted"),
     [
         ("--help", "application node plugins config client"),
-        ("get key --target 127.0.0.1:0", "application node plugins config storage.engine server"),
+        ("get key --target 127.0.0.1:0", "application node plugins._loader config storage server"),
     ],
 )
 def test_a_small_command_loads_only_what_it_needs(words, unwanted):
@@ -108,7 +110,10 @@ import sys
 from dengine_sm import connect
 {machine}
 unused = ("dengine_sm.server._etcd", "dengine_sm.server._standard", {more})
-unused += ("prometheus_client", "cattrs")
+unused += ("prometheus_client", "cattrs", "dengine_sm._tools.history.etcd_import")
+unused += ("dengine_sm.application._format1", "dengine_sm.node._first_release.")
+for name in "layout", "reader", "rounds", "schedule", "takeover", "writer":
+    unused += ("dengine_sm.node._backup." + name,)
 with (counter := connect(Counter, {directory!r})).serve():
     counter.execute({command})
     print([name for name in sys.modules if name.startswith(unused)])

@@ -35,7 +35,6 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, SnapshotError, StorageError
 from dengine_sm.files import storage_errors
 from dengine_sm.log.contract import PurgedError
-from dengine_sm.node._backup.reader import despite_expiry
 from dengine_sm.node._state.data_directory import DataDirectory, is_only_restored
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.plugins._locations.parsing import parse
@@ -287,6 +286,8 @@ class PastReadCache(ReadCache):
         self._directory = directory
 
     def _load(self) -> _Loaded:
+        from dengine_sm.node._backup.reader import despite_expiry
+
         return despite_expiry(self._replay)
 
     def _replay(self) -> _Loaded:

@@ -13,7 +13,7 @@ import attrs
 
 from dengine_sm._base.format_names import check_known
 from dengine_sm._base.system.scratch import temporary_directory
-from dengine_sm._tools.history import bolt, etcd_import
+from dengine_sm._tools.history import bolt
 from dengine_sm._tools.history.compression import Resumed, decompressed
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError
@@ -109,6 +109,8 @@ def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, l
 
     The stream is first copied to a temporary file, because the conversion needs random access.
     """
+    from dengine_sm._tools.history import etcd_import
+
     path = directory / "etcd.db"
     with storage_errors(path, "write"):
         with open(path, "xb") as file:

@@ -9,7 +9,6 @@ from pathlib import Path
 from dengine_sm._tools.history.shared_log import on_servers, unopened_log
 from dengine_sm._tools.history.source import InBackup, InDirectory, Source
 from dengine_sm.config import NodeConfig
-from dengine_sm.node._backup.reader import in_target
 from dengine_sm.plugins._locations.parsing import Kind, Location, parse
 
 
@@ -41,6 +40,8 @@ def open_source(
 
     where.require_data()
     if where.kind is Kind.BACKUP:
+        from dengine_sm.node._backup.reader import in_target
+
         with in_target(where.text, scratch, branch) as backup:
             yield backup
     elif where.kind is Kind.DIRECTORY:

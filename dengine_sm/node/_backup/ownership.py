@@ -24,6 +24,7 @@ import shlex
 from collections.abc import Sequence
 from enum import Enum
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -31,7 +32,9 @@ from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.format_names import as_declared, is_built_in, without_version
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.files import read_file, storage_errors, write_file
-from dengine_sm.node._backup.layout import Branch
+
+if TYPE_CHECKING:
+    from dengine_sm.node._backup.layout import Branch
 
 NOTE_FILE = ".backup"
 GONE = (

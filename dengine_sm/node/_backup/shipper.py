@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import attrs
 
@@ -35,11 +35,11 @@ from dengine_sm.node._backup.ownership import (
     write_note,
 )
 from dengine_sm.node._backup.protocols import BackupClock, RealClock, ShippedNode
-from dengine_sm.node._backup.rounds import RETRY_S, Rounds
-from dengine_sm.node._backup.schedule import BRIEF_CLOSE_S, CLOSE_S, Schedule
-from dengine_sm.node._backup.takeover import has_backup
 from dengine_sm.node._backup.targets import open_target
-from dengine_sm.node._backup.writer import enforce, survey
+
+# Every node has a shipper, so the code that talks to a target is imported only once there is one.
+if TYPE_CHECKING:
+    from dengine_sm.node._backup.rounds import Rounds
 
 T = TypeVar("T")
 
@@ -149,6 +149,10 @@ class Shipper:
         if not (where or old_note.target):
             return
 
+        from dengine_sm.node._backup.rounds import Rounds
+        from dengine_sm.node._backup.schedule import Schedule
+        from dengine_sm.node._backup.writer import enforce, survey
+
         note = old_note
         name = old_note.target
         is_new = self._node.is_new
@@ -223,6 +227,8 @@ class Shipper:
 
     async def _refuse_lost_disk(self, note: Note) -> None:
         """Refuse to start on an empty directory if the target has a backup or cannot be read."""
+        from dengine_sm.node._backup.takeover import has_backup
+
         path = self._node.data_dir
         cause = None
         has_objects = partial(has_backup, clock=self._clock)
@@ -268,6 +274,8 @@ class Shipper:
         thread, self._thread = self._thread, None
         try:
             if rounds and thread:
+                from dengine_sm.node._backup.schedule import BRIEF_CLOSE_S, CLOSE_S
+
                 self._schedule.close()
                 await self._clock.wait(BRIEF_CLOSE_S if rounds.is_failing else CLOSE_S, thread)
                 if (status := self.status()) and status.lag_entries and not rounds.refusal:
@@ -303,6 +311,9 @@ class Shipper:
         """
         if (rounds := self._rounds) is None:
             return
+
+        from dengine_sm.node._backup.rounds import RETRY_S
+
         answer = asyncio.wrap_future(self._schedule.flush(erases))
         while not answer.done() and self._thread and not (rounds.refusal or rounds.is_silent):
             await self._clock.wait(RETRY_S, answer)

@@ -146,7 +146,7 @@ async def test_a_cancelled_start_does_not_wait_for_a_silent_target(monkeypatch):
         return answer.wait(30)
 
     threads, answer = [], threading.Event()
-    monkeypatch.setattr("dengine_sm.node._auto_restore.has_backup", answer_late)
+    monkeypatch.setattr("dengine_sm.node._backup.takeover.has_backup", answer_late)
     start = asyncio.create_task(node_on("a").start())
     await until_async(lambda: threads)
 

@@ -22,8 +22,8 @@ from dengine_sm.config import BackupSection, HistorySection, NodeSection
 from dengine_sm.errors import CommitLogError, ConfigError, ServerError, UpgradeRequiredError
 from dengine_sm.log._stored_retention import StoredRetention
 from dengine_sm.log.contract import Batch
-from dengine_sm.node import _auto_restore
 from dengine_sm.node._auto_restore import Fence, check_setting, trial_config
+from dengine_sm.node._backup import takeover
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 from dengine_sm.plugins._loader import origins
@@ -228,8 +228,8 @@ async def test_a_start_that_is_cancelled_while_it_looks_for_the_backup_writes_no
     loop = asyncio.get_running_loop()
     may_answer = threading.Event()
     threads = []
-    has_backup = _auto_restore.has_backup
-    monkeypatch.setattr(_auto_restore, "has_backup", answer_late)
+    has_backup = takeover.has_backup
+    monkeypatch.setattr(takeover, "has_backup", answer_late)
     starting = asyncio.create_task(instance("new").start())
     try:
         with pytest.raises(asyncio.CancelledError):
