@@ -75,7 +75,7 @@ def test_a_node_on_macos_syncs_fully_and_survives_a_kill(mac, backend, tmp_path)
 def test_macos_tells_the_boot_and_open_files_and_allows_more_of_them(mac, tmp_path):
     (tmp_path / "ask.py").write_text(
         "import pathlib, resource\n"
-        "from dengine_sm._base import platform\n"
+        "from dengine_sm._base.system import platform\n"
         "from dengine_sm.conformance._harness.fork_server import open_files\n"
         "platform.raise_descriptor_limit()\n"
         "print(platform.boot_id(), resource.getrlimit(resource.RLIMIT_NOFILE)[0])\n"

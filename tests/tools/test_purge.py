@@ -114,7 +114,7 @@ def test_a_purge_that_was_killed_is_finished_by_the_next(tmp_path, backend, step
         pytest.skip(f"the backend {backend} is not installed")
     with python(
         "-c",
-        "import sys, admin.test_purge as t; t.be_killed(*sys.argv[1:])",
+        "import sys, tools.test_purge as t; t.be_killed(*sys.argv[1:])",
         str(tmp_path),
         backend,
         *step.split(),
@@ -281,7 +281,7 @@ def test_an_idle_worker_closes_the_old_state(tmp_path, backend):
 
     with connect(SITE, configured(tmp_path, backend)).serve() as primary:
         primary.execute(SITE.do, "pass")
-        code = "import sys, admin.test_purge as t; t.read_and_idle(*sys.argv[1:])"
+        code = "import sys, tools.test_purge as t; t.read_and_idle(*sys.argv[1:])"
         with python("-c", code, str(tmp_path), backend) as worker:
             assert worker.stdout.readline()
 
