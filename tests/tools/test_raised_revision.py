@@ -285,7 +285,7 @@ async def test_the_last_release_stops_at_the_entry_in_a_history_that_a_node_send
     log_range = range_of(InDirectory(Path("new"), is_copied=True), OLDEST, None)
     Path("sent").write_bytes(b"".join(wire.pieces_of(log_range)))
     program = (
-        "from pathlib import Path; from dengine_sm._tools.history.wire import range_in;"
+        "from pathlib import Path; from dengine_sm._history.wire import range_in;"
         "range_in(open('sent', 'rb'), Path('backup'))"
     )
 

@@ -7,9 +7,10 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from dengine_sm.conformance.history import record
+
 from dengine_sm import Machine, NodeBuilder, NodeConfig, command
 from dengine_sm.config import LogSection, NodeSection
-from dengine_sm.conformance._application.history import record
 
 
 class Shop(Machine):
