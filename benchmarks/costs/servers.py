@@ -14,11 +14,7 @@ import grpc
 from google.protobuf.message import Message
 
 from benchmarks.costs.bench import Bench
-
-try:
-    from dengine_sm._rpc.etcd import pb
-except ImportError:  # `--old-python` may have release 0.14.0.
-    from dengine_sm.etcd import pb  # type: ignore[no-redef, import-not-found]
+from dengine_sm._rpc.etcd import pb
 
 Pair: TypeAlias = tuple[bytes, bytes]
 

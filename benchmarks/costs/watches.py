@@ -12,7 +12,8 @@ from typing import TypeAlias
 
 from benchmarks.costs import servers
 from benchmarks.costs.bench import Bench, Row
-from benchmarks.costs.servers import Server, pb
+from benchmarks.costs.servers import Server
+from dengine_sm._rpc.etcd import pb
 
 Work: TypeAlias = Callable[[Server, int], float]
 """Opens a given number of watches, and returns the server's CPU time for the measured part."""
