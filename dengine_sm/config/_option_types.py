@@ -2,7 +2,7 @@
 
 These are types that no setting of the node itself has, such as `timedelta`, sets and unions.
 
-`structuring.py` registers these functions as hooks of cattrs. Each raises `ValueError` for a value
+`_structuring.py` registers these functions as hooks of cattrs. Each raises `ValueError` for a value
 that does not fit, and never guesses: text is not split into characters, and a duration needs a
 unit.
 """

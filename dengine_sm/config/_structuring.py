@@ -55,7 +55,7 @@ def structure(
 
     Args:
         cls: may have fields of plain types, paths, enums, lists, tuples, dicts, such classes, and
-            the types of `option_types.py`; a key that is left out takes the field's default.
+            the types of `_option_types.py`; a key that is left out takes the field's default.
         table: what the user wrote.
         where: the table's dotted name, such as `log.options`; empty for a whole file.
         preset: values that need no conversion, for keys that the table leaves out.

@@ -32,8 +32,6 @@ from dengine_sm.node._key_value_methods import follow_events
 from dengine_sm.server._key_value.previous_values import Copies, Copy
 from dengine_sm.server._key_value.range_index import RangeIndex
 
-# The server of a custom state machine does not load the key-value store.
-
 _UNREAD_BYTES = 4 << 20
 """The size limit of the unread changes that are kept for one watcher.
 
@@ -263,6 +261,7 @@ class Feed:
 
         Call this before each advance of `revision`.
         """
+        # The server of a custom state machine does not load the key-value store.
         from dengine_sm.kv._machine import last_purge
 
         self._copies.erase(last_purge(machine_of(self._node), self.revision))
