@@ -512,6 +512,32 @@ def test_keys_and_values_on_a_url_that_run_has_created(url, no_wait):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
+def test_the_status_of_a_url_comes_from_the_node_of_run(url, no_wait, monkeypatch):
+    token = "a-root-token-of-enough-characters"
+    monkeypatch.setenv("LOG", url)
+    Path("node.toml").write_text(
+        '[node]\nname = "one"\ndata_dir = "one"\n[log]\nurl = "$LOG"\n'
+        f'[server]\nlisten = "127.0.0.1:0"\nroot_token = "{token}"'
+    )
+    run = [sys.executable, "-m", "dengine_sm.cli", "run", "--config", "node.toml"]
+
+    with subprocess.Popen(run, stdout=subprocess.PIPE) as node:
+        try:
+            assert node.stdout.readline().startswith(b"ready")
+            refused = cli("status", "--target", "node.toml", "--json")
+            monkeypatch.setenv("DENGINE_SM_TOKEN", token)
+            [status] = lines("status", "--target", "node.toml")
+        finally:
+            node.terminate()
+
+    assert (status["name"], status["ready"]) == ("one", True)
+    assert not json.loads(refused.stdout)["ready"]
+    assert "cannot ask the node at 127.0.0.1:" in refused.stderr
+    assert "token" in refused.stderr
+
+
+@pytest.mark.slow
 def test_a_backup_is_restored_to_a_url(data, url, monkeypatch):
     monkeypatch.setenv("DATABASE_URL", url)
     cli("backup", "monday.tar", "--target", data)
