@@ -114,6 +114,17 @@ def test_a_configuration_names_the_backend(tmp_path):
     )
 
 
+def test_a_backup_file_needs_no_variable_of_the_log(tmp_path, monkeypatch):
+    monkeypatch.delenv("LOG", raising=False)
+    asyncio.run(write(tmp_path, "file"))
+    config = tmp_path / "node.toml"
+    config.write_text('[state_machine]\nbackend = "memory"\n[log]\nurl = "$LOG"')
+
+    verified = cli("verify", "--target", tmp_path / "backup.tar", "--config", config)
+
+    assert "'memory' has installed" in verified.stdout
+
+
 def test_an_application_installs(tmp_path):
     with connect(Journal, tmp_path / "data").serve() as journal:
         journal.execute(Journal.append, "a")
