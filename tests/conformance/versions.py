@@ -153,6 +153,11 @@ class LimitsOldCommands(Limited):
         super().pay(account, euros)
 
 
+class KeepsItsFormat(LimitsOldCommands):
+    finding = "so raise its number, and list"
+    snapshot_format, readable_formats = "accounts/1", ()
+
+
 class ClaimsTheSameCommands(Limited):
     finding, same_commands_as = "although same_commands_as lists", ("accounts/1",)
 

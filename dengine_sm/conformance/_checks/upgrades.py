@@ -394,11 +394,21 @@ def _sample(case: Case, earlier: Create, format: str, later: Sequence[bytes]) ->
             for name in old.reads
             if old_answers[name] == new[_INSTALLED].get(name)
         }
-        case.history = [*history, "the new code replays these, and rejects one; test Entry.format"]
+        advice = _replay_advice(trial, format)
+        case.history = [*history, f"the new code replays these, and rejects one; {advice}"]
         sides = Sides(f"the code of {format!r}", "the new code, after its replay")
         case.expect_same(f"the state after a replay of {format!r}", kept, new[_REPLAYED], sides)
 
     return [_Sample(history, later[:-1], old_answers, new)]
+
+
+def _replay_advice(trial: Trial, format: str) -> str:
+    if format != getattr(trial.unstarted, "snapshot_format", ""):
+        return "test Entry.format"
+    return (
+        f"both versions have the snapshot_format {format!r}, so raise its number, and list "
+        f"{format!r} in readable_formats"
+    )
 
 
 def _if_known(read: Callable[[Any], Any], machine: Any) -> Any:
