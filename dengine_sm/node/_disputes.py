@@ -162,10 +162,10 @@ class Disputes:
         self._exchange.show_difference(dispute)
         logger.error(
             "%s. This host is in the majority, so it serves on, and publishes its state. The "
-            "others stop, and load that state at their next start. But a host of 0.14.0 keeps "
-            "running, and causes further votes; kill it, because its clean stop would publish its "
-            "state. Find out why they differ: a rule may have changed without a new "
-            "snapshot_format, or apply is not deterministic",
+            "others stop, and load that state at their next start. Find out why they differ: a "
+            "rule may have changed without a new snapshot_format, or apply is not deterministic. "
+            "If one of the others still runs 0.14.0, kill it: it does not stop by itself, and its "
+            "clean stop would publish its state",
             dispute,
         )
 

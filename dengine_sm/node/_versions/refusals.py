@@ -96,7 +96,8 @@ def outvoted(own: Told, votes: set[Told], last: LogId, *, is_tie: bool) -> Outvo
         )
 
     return OutvotedError(
-        f"{dispute(own, votes)}. {_CAUSES}; correct that before this host starts again. {advice}",
+        f"{dispute(own, votes)}. {_CAUSES}; correct that before this host starts again. If you "
+        f"have changed a rule, raise the number in snapshot_format. {advice}",
         log_id=LogId(last.term, own.first),
     )
 
