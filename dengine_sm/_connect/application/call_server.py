@@ -10,12 +10,12 @@ from dengine_sm._base.codec import decode
 from dengine_sm._connect.application.query_thread import QueryThread
 from dengine_sm._connect.application.sender import MachineSender, Pending
 from dengine_sm._connect.calls.command_socket import (
-    MOST_BYTES,
     QUERY_BIT,
     SIZE,
     Answer,
     CommandServer,
     framed,
+    query_answer,
 )
 from dengine_sm.contract import ApplyResult
 from dengine_sm.node import Node
@@ -94,7 +94,6 @@ class CallServer(CommandServer):
 
 
 def _answer_for(result: ApplyResult | None) -> tuple[Answer, bytes | None]:
-    # If a query has no result here, the caller repeats it over gRPC, which carries error codes.
-    if result is None or len(result.value or b"") >= MOST_BYTES:
+    if result is None:
         return Answer.NOT_RUN, None
-    return Answer.APPLIED if result.succeeded else Answer.REJECTED, result.value
+    return query_answer(result.value, succeeded=result.succeeded)

@@ -12,7 +12,6 @@ from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ProposalOutcomeUnknown
 
 
 class MachineDispatcher(Dispatcher):
@@ -31,8 +30,7 @@ class MachineDispatcher(Dispatcher):
         """The commands that blocking callers wait for. A close gives them a short time to end."""
         self._takes_queries: tuple[CodeFingerprint | None, bool] = None, False
         """A cached pair: the primary worker that the last query found, and whether queries may be
-        sent to it over the command socket. They may not if that worker has other code, or has hung
-        up on a query.
+        sent to it over the command socket. They may not if that worker has other code.
         """
         super().__init__(router, local)
 
@@ -82,18 +80,7 @@ class MachineDispatcher(Dispatcher):
         if not takes_queries or (socket := self.query_sockets.take()) is None:
             return None
 
-        try:
-            result = socket.send(query, self.router.timeout_s - waited_s, is_query=True)
-        except ProposalOutcomeUnknown as exc:
-            # Unless this is a timeout, the primary worker has stopped, and so has hung up.
-            if not isinstance(exc.__cause__, TimeoutError):
-                self._takes_queries = primary, False
-            return None
-        finally:
-            self.query_sockets.put_back(socket)
-
-        # If the primary worker has changed meanwhile, other code may have answered.
-        return result if worker.own.primary is primary else None
+        return self._send_query(socket, primary, query, waited_s)
 
     def _has_direct_calls(self) -> bool:
         is_running = self._blocked or (self.local and self.local.running)

@@ -15,6 +15,8 @@ is `REJECTED`. A `Machine` may answer only the first commands of a batch, and th
 for the next items with an empty batch.
 
 A query has the highest bit of its size set. The next bit lets a query skip the read barrier.
+What the machine returns or raises is the answer's value. After any other failure the outcome is
+`NOT_RUN`, and the caller repeats the query over gRPC, which carries the error's code.
 """
 
 from __future__ import annotations
@@ -299,6 +301,13 @@ class CommandServer(asyncio.Protocol):
     def _write(self, outcome: Answer, value: bytes | None = None) -> None:
         if not self._transport.is_closing():
             self._transport.write(framed(outcome, value))
+
+
+def query_answer(value: bytes | None, *, succeeded: bool) -> tuple[Answer, bytes | None]:
+    """Return the answer for a query's result, or `NOT_RUN` if that result is too large."""
+    if value is not None and len(value) >= MOST_BYTES:
+        return Answer.NOT_RUN, None
+    return Answer.APPLIED if succeeded else Answer.REJECTED, value
 
 
 def framed(outcome: Answer, value: bytes | None) -> bytes:

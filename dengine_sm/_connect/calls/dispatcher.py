@@ -13,12 +13,13 @@ from dengine_sm._base.concurrency.overload.gate import Gate
 from dengine_sm._base.concurrency.unfrozen_time import unfrozen_s
 from dengine_sm._base.concurrency.waiters import Deadlines
 from dengine_sm._connect.calls.call import Call
-from dengine_sm._connect.calls.command_socket import SocketPool
+from dengine_sm._connect.calls.command_socket import CommandClient, SocketPool
 from dengine_sm._connect.calls.node_load import NodeLoad
 from dengine_sm._connect.calls.router import FINISH_S, Router
 from dengine_sm._connect.calls.unreachable_log import add_cause
+from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.contract import ApplyResult
-from dengine_sm.errors import ClientError
+from dengine_sm.errors import ClientError, ProposalOutcomeUnknown
 
 _INTERRUPTED_S = 3.0
 _REACH_S = 3.0
@@ -101,7 +102,7 @@ class Dispatcher(LoopThread):
         self.start()
         self.call_soon(router.start)
 
-    # Commands
+    # Calls
 
     def execute(self, call: Call) -> ApplyResult:
         """Commit a command at most once, and block until it has a result."""
@@ -157,6 +158,30 @@ class Dispatcher(LoopThread):
             return outcome
 
         raise self.for_caller(outcome or too_late(self.router.timeout_s, call.may_have_run))
+
+    def _send_query(
+        self,
+        socket: CommandClient,
+        primary: CodeFingerprint | None,
+        query: bytes,
+        waited_s: float,
+        may_be_stale: bool = False,
+    ) -> ApplyResult | None:
+        """Ask the primary worker on a socket from `query_sockets`, and put that socket back.
+
+        Return None if the router has to repeat the query.
+        """
+        assert self.worker is not None
+        try:
+            left_s = self.router.timeout_s - waited_s
+            result = socket.send(query, left_s, is_query=True, may_be_stale=may_be_stale)
+        except ProposalOutcomeUnknown:
+            return None
+        finally:
+            self.query_sockets.put_back(socket)
+
+        # If the primary worker has changed meanwhile, other code may have answered.
+        return result if self.worker.own.primary is primary else None
 
     async def wait_in_time(self, future: asyncio.Future[Any]) -> Any:
         """Return the result of a future; None if the time limit of a call passes first."""

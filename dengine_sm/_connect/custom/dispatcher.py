@@ -22,13 +22,7 @@ from dengine_sm._base.system.signals import raise_interruption
 from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.custom.router import CustomRouter
-from dengine_sm.errors import (
-    ConfigError,
-    DEngineError,
-    NotRunningError,
-    ProposalOutcomeUnknown,
-    QueryError,
-)
+from dengine_sm.errors import ConfigError, DEngineError, NotRunningError, QueryError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._reads.reads import Asked
 
@@ -257,24 +251,12 @@ class CustomDispatcher(Dispatcher):
     def _ask_primary(
         self, socket: CommandClient, query: bytes, may_be_stale: bool, waited_s: float = 0.0
     ) -> bytes | QueryError | None:
-        assert self.worker is not None
-        primary = self.router.asked_primary
-        try:
-            left_s = self.router.timeout_s - waited_s
-            result = socket.send(query, left_s, is_query=True, may_be_stale=may_be_stale)
-        except ProposalOutcomeUnknown:
+        result = self._send_query(socket, self.router.asked_primary, query, waited_s, may_be_stale)
+        if result is None:
             return None
-        finally:
-            self.query_sockets.put_back(socket)
 
-        # If the primary worker has changed meanwhile, older code may have given the answer.
-        if result is None or self.worker.own.primary is not primary:
-            return None
-        return (
-            (result.value or b"")
-            if result.succeeded
-            else QueryError((result.value or b"").decode())
-        )
+        value = result.value or b""
+        return value if result.succeeded else QueryError(value.decode())
 
     def _repeat(
         self, query: bytes, may_be_stale: bool, began_s: float

@@ -15,8 +15,8 @@ from dengine_sm._base.codec import decode, encode
 from dengine_sm._connect.application import call_server, query_thread
 from dengine_sm._connect.application.call_server import CallServer
 from dengine_sm._connect.application.sender import MachineSender
+from dengine_sm._connect.calls import command_socket
 from dengine_sm._connect.calls.command_socket import QUERY_BIT, SIZE, Answer
-from dengine_sm._connect.custom import call_server as custom_call_server
 from dengine_sm._connect.custom.call_server import CustomServer
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._commands.session_request import request_for
@@ -159,7 +159,9 @@ async def test_a_query_gets_the_same_answer_from_the_loop_and_from_a_thread(
     assert outcome is Answer.REJECTED
     assert b"not today" in rejection
 
-    monkeypatch.setattr(call_server, "MOST_BYTES", len(answer_of(1000)))
+    limit_bytes = len(READ)  # the request still fits
+    await link.node.execute(Tally.add, 256**limit_bytes)
+    monkeypatch.setattr(command_socket, "MOST_BYTES", limit_bytes)
     assert await link.ask(READ) == (Answer.NOT_RUN, b"")
 
 
@@ -242,7 +244,7 @@ async def test_a_custom_query_gets_its_answer_or_its_error_or_is_left_to_grpc(li
     assert await link.ask(b"code") == (Answer.APPLIED, b"sum/1")
     assert await link.ask(b"wrong") == (Answer.REJECTED, b"no such query")
 
-    monkeypatch.setattr(custom_call_server, "MOST_BYTES", len(b"sum/1"))
+    monkeypatch.setattr(command_socket, "MOST_BYTES", len(b"sum/1"))
     assert await link.ask(b"code") == (Answer.NOT_RUN, b"")
 
     await link.node.stop()

@@ -259,11 +259,11 @@ async def test_an_async_watch_ends_with_an_error_or_a_close(data):
     assert not one._opener.stays_open()
 
 
-def test_a_primary_worker_without_direct_queries_or_watches_still_serves(data, served, monkeypatch):
+def test_a_watch_works_if_direct_queries_and_waits_for_a_change_fail(data, served, monkeypatch):
     async def refuse(*args):
         raise UnsupportedError("'Sum' is no Machine")
 
-    monkeypatch.setattr(CustomServer, "_ask", CommandServer._ask)  # as in 0.5.0
+    monkeypatch.setattr(CustomServer, "_ask", CommandServer._ask)
     monkeypatch.setattr(Calls, "_watch_custom", refuse)
     primary, answers = served(Sum, data), served(Sum, data).watch(b"total")
     assert next(answers) == b"0"
