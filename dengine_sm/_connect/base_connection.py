@@ -109,8 +109,13 @@ class BlockingBase(BaseConnection):
 
         Like a call, it fails if the location still has no data after two seconds.
         """
+        self._wait_for_node()
+
+    def _wait_for_node(self) -> Dispatcher:
         self._opener.refuse_self_call("open")
-        self._opener.wait_ready(self._dispatcher())
+        dispatcher = self._dispatcher()
+        self._opener.wait_ready(dispatcher)
+        return dispatcher
 
     def serve(self) -> Serving[Self]:
         """Make this process the service: deploy its code, run its jobs and write the backup.
@@ -199,10 +204,14 @@ class AsyncBase(BaseConnection):
     @watched_call
     async def open(self) -> None:
         """Wait until there is a node to call; see `Connection.open`."""
+        await self._wait_for_node()
+
+    async def _wait_for_node(self) -> Dispatcher:
         self._opener.refuse_self_call("open")
         dispatcher = self._dispatcher()
         with self._opener.interruptible():
             await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+        return dispatcher
 
     def serve(self) -> AsyncServing[Self]:
         """Make this process the service; see `Connection.serve`.

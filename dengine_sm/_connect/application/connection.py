@@ -19,6 +19,7 @@ from typing import (
     ParamSpec,
     Self,
     TypeVar,
+    cast,
     overload,
 )
 
@@ -184,8 +185,7 @@ class Connection(_Base[M], BlockingBase):
         if self._opener.is_readonly:
             self._reader().run(id)
             return
-        dispatcher = self._dispatcher()
-        dispatcher.run(dispatcher.router.wait_ready(), None)
+        dispatcher = cast("MachineDispatcher", self._wait_for_node())
         _check_newer_code(dispatcher)
 
     def _local(self) -> LocalReader:
@@ -349,8 +349,7 @@ class AsyncConnection(_Base[M], AsyncBase):
         if self._opener.is_readonly:
             await self._reader().run_async(id)
             return
-        dispatcher = self._dispatcher()
-        await dispatcher.run_async(dispatcher.router.wait_ready(), None)
+        dispatcher = cast("MachineDispatcher", await self._wait_for_node())
         if dispatcher.worker and dispatcher.worker.own.has_newer_code:
             await in_daemon(partial(_check_newer_code, dispatcher), "dengine_sm check")
 

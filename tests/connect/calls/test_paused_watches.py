@@ -1,7 +1,7 @@
 """A watch pauses while the node or its log is out of reach."""
 
 import asyncio
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from functools import partial
 
 import pytest
@@ -28,13 +28,18 @@ from dengine_sm.config import LogSection, NodeSection, ServerSection
 def paused(monkeypatch):
     """The watches that have met an error since their first answer."""
 
-    def noted(watch, error, pause_after=_Watch.pause_after):
-        if watch._last is not None:
-            paused.add(watch)
-        return pause_after(watch, error)
+    @contextmanager
+    def noted(watch, asking=_Watch.asking):
+        with asking(watch):
+            try:
+                yield
+            except DEngineError:
+                if watch._has_answer:
+                    paused.add(watch)
+                raise
 
     paused = set()
-    monkeypatch.setattr(_Watch, "pause_after", noted)
+    monkeypatch.setattr(_Watch, "asking", noted)
     return paused
 
 
