@@ -8,17 +8,27 @@ from __future__ import annotations
 import math
 import os
 import threading
+from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol, TypeVar
 
 from dengine_sm._base.concurrency.greenlets import stay_in
 from dengine_sm._base.concurrency.threads import start_in_empty_context
 from dengine_sm._base.watched_rows import ReadSet, WatchedRows, can_wait_for
+from dengine_sm.application._runtime.queries import ReadableState
 
-if TYPE_CHECKING:
-    from dengine_sm._connect.application.local_reads import LocalReader
+T = TypeVar("T")
+
+
+class _Reader(Protocol):
+    """What the idle watches need of the `LocalReader` that owns them."""
+
+    is_closed: bool
+
+    def next_commit(self) -> Future[None]: ...
+    def run(self, query: Callable[[ReadableState], T], since_s: float) -> T: ...
 
 
 class IdleWatches:
@@ -33,7 +43,7 @@ class IdleWatches:
         self._rows: WatchedRows[Future[None]] = WatchedRows()
         self._has_thread = False
 
-    def next_change(self, local: LocalReader, read: ReadSet, commit: Future[None]) -> Future[None]:
+    def next_change(self, local: _Reader, read: ReadSet, commit: Future[None]) -> Future[None]:
         """Return a future that is done when a query should run again; cancel it to stop waiting.
 
         Args:
@@ -61,7 +71,7 @@ class IdleWatches:
     def _wake(self, commit: object) -> None:
         self._has_news.set()
 
-    def _run(self, local: LocalReader, pid: int) -> None:
+    def _run(self, local: _Reader, pid: int) -> None:
         while True:
             self._has_news.wait()
             self._has_news.clear()
@@ -76,7 +86,7 @@ class IdleWatches:
                     self._has_thread = False
                     return
 
-    def _due(self, local: LocalReader) -> list[Future[None]]:
+    def _due(self, local: _Reader) -> list[Future[None]]:
         """Return the watches to wake after a commit, and have the next commit wake this thread."""
         # After an error, all watches are woken, and each gets the error from its own query.
         with suppress(Exception):

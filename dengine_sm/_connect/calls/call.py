@@ -26,7 +26,7 @@ class Call(ABC):
 
     The dispatcher sets it before it queues the call. A call of a series has none.
     """
-    series: Series | None = None
+    series: Series[Call] | None = None
     """The commands of the `execute_many` that has made this call, if any; they run in order."""
     session: tuple[int, int] | None = None
     """The id of the session that the call has borrowed, and the call's sequence number in it."""

@@ -169,7 +169,7 @@ class CommandQueue:
                 call.hold_outcome()
             self._append([call])
 
-    def add_to(self, series: Series, call: Call) -> None:
+    def add_to(self, series: Series[Call], call: Call) -> None:
         """Append a call to a series; the call is not sent if the series has stopped."""
         if call.is_spared:
             call.hold_outcome()
@@ -206,7 +206,7 @@ class CommandQueue:
         if call.sending:
             call.sending.discard(call)
 
-    def stop(self, series: Series, calls: Iterable[Call]) -> None:
+    def stop(self, series: Series[Call], calls: Iterable[Call]) -> None:
         """Abandon the calls of a series that have no outcome yet, and send no later ones."""
         with self._lock:
             series.is_stopped = True
@@ -520,7 +520,7 @@ class CommandQueue:
 
         return len(answers)
 
-    def _advance(self, series: Series) -> None:
+    def _advance(self, series: Series[Call]) -> None:
         """Tell a series' caller of its progress; once an attempt has ended, queue the next one."""
         with self._lock:
             has_progressed = series.note_progress()
@@ -830,7 +830,7 @@ def _resume(arrived: asyncio.Future[None]) -> None:
         arrived.set_result(None)
 
 
-def _wake(many: Iterable[Series]) -> None:
+def _wake(many: Iterable[Series[Call]]) -> None:
     tell((series.waiter, True) for series in many if series.waiter is not None)
 
 

@@ -10,11 +10,10 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from typing import TypeAlias
+from typing import ClassVar, Generic, Protocol, TypeAlias, TypeVar
 
 from dengine_sm._adapters.rejected import is_not_deployed
 from dengine_sm._base.concurrency.waiters import Waiter
-from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.errors import failure
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ResultLostError
@@ -33,16 +32,28 @@ quickest attempt so far.
 """
 
 
-class Series:
+class _Call(Protocol):
+    """What a series needs of a `Call`, which itself refers to its series."""
+
+    command: bytes
+    may_have_run: bool
+    sending: set[object] | None
+    is_typed: ClassVar[bool]
+
+
+C = TypeVar("C", bound=_Call)
+
+
+class Series(Generic[C]):
     """The calls of one `execute_many` that the caller has added and not yet collected.
 
     The caller's thread appends to `waiting` under the queue's lock, and takes from `ended`.
     """
 
     def __init__(self, timeout_s: float) -> None:
-        self.waiting: deque[Call] = deque()
+        self.waiting: deque[C] = deque()
         """The calls for the next attempts. The first of them holds the place in the queue."""
-        self.ended: deque[tuple[Call, Ending]] = deque()
+        self.ended: deque[tuple[C, Ending]] = deque()
         self.waiter: Waiter | None = None
         """The caller's waiter, which is woken when calls have ended or the series has stopped."""
 
@@ -54,7 +65,7 @@ class Series:
         That is so once a command has ended without the machine's answer, the caller has stopped
         waiting, or the connection is closing.
         """
-        self.stopped_by: Call | None = None
+        self.stopped_by: C | None = None
         """The first call whose refusal by the node has stopped the series."""
         self.progress_s = 0.0
         """When a call last ended, or was added while no other was under way.
@@ -64,7 +75,7 @@ class Series:
 
         self.size = 1
         """The size limit of the next attempt. It starts small, as the commands may be slow."""
-        self._repeated: list[tuple[Call, Ending]] = []
+        self._repeated: list[tuple[C, Ending]] = []
         """The calls of the present attempt that have to be sent again, with their outcomes."""
         self._sent = self._unanswered = 0
         self._has_progressed = False
@@ -72,7 +83,7 @@ class Series:
         self._quickest_s = math.inf
         self._longest_s = timeout_s / 4
 
-    def take(self, room: int, room_bytes: int) -> list[Call]:
+    def take(self, room: int, room_bytes: int) -> list[C]:
         """Remove and return the calls of the next attempt: the first, and as many more as fit."""
         waiting = self.waiting
         room = min(room, self.size)
@@ -89,7 +100,7 @@ class Series:
         self._taken_s = time.monotonic()
         return calls
 
-    def note(self, call: Call, outcome: Ending, final: Ending | None) -> None:
+    def note(self, call: C, outcome: Ending, final: Ending | None) -> None:
         """Record how an attempt has ended for one call, and stop the series if that is needed.
 
         `outcome` is the result or error of the attempt. `final` is what the caller gets, or None if

@@ -54,7 +54,7 @@ class SeriesCaller:
         self._decode = decode
         self._queue = dispatcher.router.queue
         self._timeout_s = dispatcher.router.timeout_s
-        self._series = Series(self._timeout_s)
+        self._series: Series[Call] = Series(self._timeout_s)
         self._limit_s = limit_of(self._timeout_s)
 
         self._outcomes: list[Any] = []
