@@ -92,6 +92,7 @@ for one in pkgutil.iter_modules(dengine_sm.__path__, "dengine_sm."):
     [
         ("--help", "application node plugins config client"),
         ("get key --target 127.0.0.1:0", "application node plugins._loader config storage server"),
+        ("get key --target 127.0.0.1:0", "kv._commands kv._results _base.text.points_in_time"),
     ],
 )
 def test_a_small_command_loads_only_what_it_needs(words, unwanted):

@@ -3,7 +3,6 @@
 import json
 from typing import Any
 
-from dengine_sm._base.text.points_in_time import shown
 from dengine_sm._rpc.api import node_pb2 as node_pb
 
 
@@ -41,4 +40,6 @@ def _log_id(log_id: node_pb.LogId) -> dict[str, int]:
 
 
 def _history(start: node_pb.Moment) -> dict[str, Any]:
+    from dengine_sm._base.text.points_in_time import shown  # slow to import, and rarely needed
+
     return {"position": start.index, "since": shown(start.time_ms) if start.time_ms else None}
