@@ -74,7 +74,7 @@ NEARBY_TESTS = {
         node/_commands/committer.py
     """,
     "application/deploy connect/deploys": "application/_deploy/coordinator.py",
-    "node simple kv": """
+    "node adapters kv": """
         node/_applier.py
         node/_builder.py
         node/_commands/progress.py
@@ -92,9 +92,9 @@ NEARBY_TESTS = {
         node/_state/reuse.py
         node/_upgrade.py
     """,
-    "backup node/start": "node/_auto_restore.py",
-    "simple node": "_adapters/simple/runner.py _adapters/simple/thread.py",
-    "loader": "plugins/_loader/load.py",
+    "node/backup node/start": "node/_auto_restore.py",
+    "adapters node": "_adapters/simple/runner.py _adapters/simple/thread.py",
+    "plugins/loader": "plugins/_loader/load.py",
     "log node": "log/_embedded/writer.py log/_snapshot_exchange.py log/shared.py",
     "storage kv node/snapshots": """
         kv/_all_rows.py
@@ -102,7 +102,7 @@ NEARBY_TESTS = {
         storage/_replacement.py
         storage/_snapshot_file.py
     """,
-    "test_snapshots.py node/snapshots log": """
+    "snapshots node/snapshots log": """
         snapshots/_archive.py
         snapshots/_crc.py
         snapshots/_store.py
