@@ -64,8 +64,15 @@ def is_ready(counter):
                 raise
 
 def loaded():
-    packages = "google h11 hpack dengine_sm._rpc.api dengine_sm.client dengine_sm.server".split()
-    return [package for package in packages if package in sys.modules]
+    packages = "google h11 hpack dengine_sm._rpc.api dengine_sm.client".split()
+    found = [package for package in packages if package in sys.modules]
+
+    # `connect` uses these small parts of the server for its own node too.
+    shared = {{"_key_value", "_key_value.errors", "_application", "_application.encoded_query"}}
+    parts = {{name.partition("dengine_sm.server.")[2] for name in [*sys.modules]}}
+    if parts - shared - {{""}}:
+        found.append("dengine_sm.server")
+    return found
 """
 # Local queries report their metrics to the node after a second, which a slow host may reach.
 WITHOUT_REPORTS = """
