@@ -130,7 +130,7 @@ with connect(Echo, sys.argv[1], timeout_s=3) as echo:
         print(state.directory.socket, flush=True)
         sys.stdin.read()
     else:
-        for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3).serve():
+        for one in echo, connect(Echo, f"unix:{sys.argv[2]}", timeout_s=3):
             try:
                 one.execute(b"a")
             except ClientError as error:
