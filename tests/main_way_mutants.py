@@ -62,7 +62,7 @@ NEARBY_TESTS = {
         _connect/connection.py
         _connect/custom_connection.py
         _connect/election/loop.py
-        _connect/election/rules.py
+        _connect/election/decisions.py
         _connect/opener.py
         _connect/primary/node_runner.py
         _connect/target.py

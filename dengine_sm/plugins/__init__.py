@@ -31,7 +31,6 @@ if TYPE_CHECKING:
         installed,
         installed_spelling,
     )
-    from dengine_sm.plugins._loader.entry_points import Installed, Plug, UrlPlug
     from dengine_sm.plugins._loader.hooks import (
         GROUP,
         Backend,
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
         hookimpl,
         hookspec,
     )
+    from dengine_sm.plugins._loader.importing import Installed, Plug, UrlPlug
     from dengine_sm.plugins._loader.options import structure_options
 
 __all__ = [
@@ -87,7 +87,7 @@ if not TYPE_CHECKING:  # with `__getattr__`, a type checker would accept any nam
                 "installed",
                 "installed_spelling",
             ],
-            "_loader.entry_points": ["Installed", "Plug", "UrlPlug"],
+            "_loader.importing": ["Installed", "Plug", "UrlPlug"],
             "_loader.hooks": [
                 "GROUP",
                 "Backend",

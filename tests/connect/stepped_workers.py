@@ -14,10 +14,10 @@ from support.sums import Sum
 
 from dengine_sm import ClientError, ConfigError, ManualClock
 from dengine_sm._connect.custom.machine import find_custom
+from dengine_sm._connect.election.decisions import Candidate
 from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint
 from dengine_sm._connect.election.loop import ElectionLoop
 from dengine_sm._connect.election.peers import send
-from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.target import resolve
 from dengine_sm._rpc import _unix

@@ -35,7 +35,7 @@ from dengine_sm._connect.target import resolve
 from dengine_sm.config import HistorySection, LogSection, load_config
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
-from dengine_sm.plugins._loader import discovery, entry_points
+from dengine_sm.plugins._loader import discovery, importing
 from dengine_sm.plugins._locations.log_urls import with_url
 
 
@@ -321,6 +321,6 @@ def test_a_wrong_url_is_refused_without_its_password(url, where, cause):
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
     points = discovery.installed_entry_points("dengine_sm").select(name="file")
     monkeypatch.setattr(discovery, "installed_entry_points", lambda _: points)
-    monkeypatch.setattr(entry_points, "find_spec", lambda module: None)
+    monkeypatch.setattr(importing, "find_spec", lambda module: None)
     with pytest.raises(PluginError, match=r"pip install .*plugins/dengine-sm-postgres"):
         connect(Counter, "postgresql+psycopg://here/shop")

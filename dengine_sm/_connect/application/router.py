@@ -13,7 +13,7 @@ from dengine_sm._connect.application.query_metrics import LocalQueries
 from dengine_sm._connect.calls.errors import as_from_server, closed
 from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.calls.sender import Sender
-from dengine_sm._connect.election.rules import Happened
+from dengine_sm._connect.election.decisions import Happened
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node import Node

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dengine_sm._connect.election.rules import Failed, Happened
+from dengine_sm._connect.election.decisions import Failed, Happened
 from dengine_sm._connect.election.worker import WorkerState
 
 

@@ -2,7 +2,7 @@
 
 `load.py` takes the steps in order, so read it first:
 
-1. `discovery.py` finds the entry point of that name. `entry_points.py` imports the entry point's
+1. `discovery.py` finds the entry point of that name. `importing.py` imports the entry point's
    plugin, and calls the hooks of `hooks.py` to learn what the plugin registers.
 2. `options.py` turns the configuration's table into the plugin's options.
 3. `structure.py` compares the plugin's required and optional methods with their protocols.

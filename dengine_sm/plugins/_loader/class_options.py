@@ -21,8 +21,8 @@ from dengine_sm._base.installation import bundled_plugins, installed_entry_point
 from dengine_sm._base.signatures import signature_of
 from dengine_sm.config._option_types import has_fields, parts_of
 from dengine_sm.errors import ConfigError, PluginError
-from dengine_sm.plugins._loader.entry_points import load_plugs
 from dengine_sm.plugins._loader.hooks import GROUP, Backend, NoOptions
+from dengine_sm.plugins._loader.importing import load_plugs
 
 Factory = Callable[..., Any]
 """The class of a state machine or an engine, or a function that constructs one."""

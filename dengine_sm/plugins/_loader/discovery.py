@@ -25,7 +25,8 @@ from dengine_sm.errors import (
     ConfigError,
     PluginError,
 )
-from dengine_sm.plugins._loader.entry_points import (
+from dengine_sm.plugins._loader.hooks import GROUP, Backend, BackupBackend, LogBackend
+from dengine_sm.plugins._loader.importing import (
     HOOKS,
     Installed,
     Plug,
@@ -36,7 +37,6 @@ from dengine_sm.plugins._loader.entry_points import (
     load_plugs,
     taking_scheme,
 )
-from dengine_sm.plugins._loader.hooks import GROUP, Backend, BackupBackend, LogBackend
 
 BUNDLED_SCHEMES: Mapping[type, Mapping[str, str]] = {
     LogBackend: {

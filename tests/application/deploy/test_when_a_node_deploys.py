@@ -14,8 +14,8 @@ from support.virtual_time import VirtualStore
 from dengine_sm import DEngineError, DeployPending, NotRunningError, UniqueViolation
 from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._connect.application.machine import TypedMachine
+from dengine_sm._connect.election.decisions import Candidate
 from dengine_sm._connect.election.fingerprint import GivesWay, fingerprint_of
-from dengine_sm._connect.election.rules import Candidate
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm._connect.primary.processes import LiveProcesses
 from dengine_sm._connect.target import resolve

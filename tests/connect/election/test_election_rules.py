@@ -5,8 +5,7 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint, GivesWay
-from dengine_sm._connect.election.rules import (
+from dengine_sm._connect.election.decisions import (
     Action,
     Candidate,
     Failed,
@@ -16,6 +15,7 @@ from dengine_sm._connect.election.rules import (
     SuccessorAnnounced,
     decide,
 )
+from dengine_sm._connect.election.fingerprint import CLASS, CodeFingerprint, GivesWay
 
 
 @attrs.frozen

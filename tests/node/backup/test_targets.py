@@ -26,7 +26,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node._backup.directory import DirectoryTarget
 from dengine_sm.node._backup.targets import delete_many, list_from, open_target
-from dengine_sm.plugins._loader import discovery, entry_points
+from dengine_sm.plugins._loader import discovery, importing
 from dengine_sm.plugins._locations.parsing import Kind, parse
 
 
@@ -351,7 +351,7 @@ def test_backends_lists_the_targets():
 def test_a_missing_plugin_is_named_with_its_install_command(monkeypatch):
     others = discovery.installed_entry_points(plugins.GROUP).select(name="file")
     monkeypatch.setattr(discovery, "installed_entry_points", lambda group: others)
-    monkeypatch.setattr(entry_points, "find_spec", lambda module: None)
+    monkeypatch.setattr(importing, "find_spec", lambda module: None)
 
     with pytest.raises(BackendNotFoundError, match=r"pip install .*plugins/dengine-sm-s3"):
         open_target("s3://bucket/shop")
