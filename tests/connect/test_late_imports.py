@@ -248,3 +248,33 @@ def test_the_private_socket_gets_one_server_and_only_at_its_first_connection(tmp
             assert cli("status", "--target", tmp_path).exit_code == 0
         [server] = servers._started
         assert server._monitoring.began_s <= ready_s  # the uptime is that of the node
+
+
+@pytest.mark.slow
+@both_kinds
+def test_a_standby_with_a_backup_takes_over_without_a_later_release(tmp_path, machine):
+    install_copy(tmp_path)
+    (tmp_path / "backup").mkdir()
+    opening = 'with connect(Counter, "./data", backup="./backup", timeout_s=60).serve() as counter:'
+    primary = f"""
+{opening}
+    print(add(counter), flush=True)
+    sys.stdin.read()
+"""
+    standby = f"""
+import subprocess
+pipes = dict(stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+primary = subprocess.Popen({command_for(tmp_path, machine, primary)!r}, **pipes)
+primary.stdout.readline()
+
+{opening}
+    add(counter)
+    while not late_imports._importer().is_done:
+        time.sleep(0.01)
+    upgrade()
+    primary.kill()
+    primary.communicate()
+    print(add(counter))
+"""
+
+    assert run(tmp_path, machine, UPGRADE + standby, delay_s=0) == ["15"]
