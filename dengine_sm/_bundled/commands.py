@@ -12,5 +12,5 @@ def state_machine_section(
 ) -> StateMachineSection:
     """Return `[state_machine]` for a URL or a `.toml` file, and the flags of `plugin_options`."""
     parsed = parse(location)
-    config = load_config(parsed.path if parsed.kind is Kind.CONFIG else None, only="state_machine")
+    config = load_config(parsed.path if parsed.kind is Kind.CONFIG else None)
     return PluginFlags(machine, backend, options).applied_to(config.state_machine)

@@ -23,14 +23,26 @@ from dengine_sm.errors import ClientError
 
 _MODULES = ("dengine_sm._connect.calls.grpc_calls", "dengine_sm.server._private")
 _FOR_A_TAKEOVER = (
+    "dengine_sm._connect.calls.series_caller",
     "dengine_sm._connect.custom.call_server",
+    "dengine_sm._tools.purge",
     "dengine_sm.node._backup.reader",
     "dengine_sm.node._backup.rounds",
     "dengine_sm.node._backup.schedule",
     "dengine_sm.node._backup.takeover",
     "dengine_sm.plugins._builtin",
+    "dengine_sm.server._metrics",
 )
-_FOR_A_MACHINE = ("dengine_sm.application._internal", "dengine_sm.kv._builtin")
+_FOR_A_MACHINE = (
+    "dengine_sm._tools.application.past_marks",
+    "dengine_sm._tools.application.purge",
+    "dengine_sm.application._internal",
+    "dengine_sm.kv._builtin",
+    "dengine_sm.server._application.calls",
+    "dengine_sm.server._application.jobs",
+    "dengine_sm.server._application.metrics",
+    "dengine_sm.server._application.pages",
+)
 _DELAY_S = 3.0
 """The time from a process's first connection until it imports the modules without a need."""
 

@@ -165,17 +165,19 @@ def test_a_tool_that_arrives_later_is_served(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_process_that_goes_on_imports_nothing_of_a_later_release(tmp_path):
+@both_kinds
+def test_a_process_that_goes_on_imports_nothing_of_a_later_release(tmp_path, machine):
     install_copy(tmp_path)
     code = """
 with connect(Counter, "./data", timeout_s=60).serve() as counter:
     while not late_imports._importer().is_done:
         time.sleep(0.01)
     upgrade()
+    counter.execute_many(*([Counter.add, []] if hasattr(Counter, "add") else [[]]))
     print(add(counter), is_ready(counter))
 """
 
-    assert run(tmp_path, CUSTOM, UPGRADE + code, delay_s=0) == ["5 True"]
+    assert run(tmp_path, machine, UPGRADE + code, delay_s=0) == ["5 True"]
 
 
 @pytest.mark.slow

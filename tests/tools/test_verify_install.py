@@ -125,6 +125,16 @@ def test_a_backup_file_needs_no_variable_of_the_log(tmp_path, monkeypatch):
     assert "'memory' has installed" in verified.stdout
 
 
+def test_a_mistyped_section_is_refused(tmp_path):
+    asyncio.run(write(tmp_path, "file"))
+    config = tmp_path / "node.toml"
+    config.write_text('[state_machin]\nbackend = "memory"')
+
+    refused = cli("verify", "--target", tmp_path / "backup.tar", "--config", config, code=3)
+
+    assert "did you mean 'state_machine'" in refused.output
+
+
 def test_an_application_installs(tmp_path):
     with connect(Journal, tmp_path / "data").serve() as journal:
         journal.execute(Journal.append, "a")
