@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import tomllib
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -19,6 +20,7 @@ from dengine_sm_nats.cluster import spawn
 from support.polling import until
 from support.scratch import lasting_directory
 
+from dengine_sm import __version__
 from dengine_sm.config import NodeConfig, config_to_toml
 
 SECOND_PREVIEW = "6286cdb"
@@ -49,16 +51,30 @@ def _unpacked(commit: str) -> Path:
     parent = Path(os.environ.get("SHARED_BY_TESTS") or lasting_directory())
     if (directory := parent / f"source-{commit}").is_dir():
         return directory
-    archive = ["git", "archive", commit, "dengine_sm", "plugins"]
+    archive = ["git", "archive", commit, "dengine_sm", "plugins", "pyproject.toml"]
     try:
         tar = subprocess.run(archive, cwd=_ROOT, capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"needs a git clone with the commit {commit}")
     with tarfile.open(fileobj=io.BytesIO(tar)) as files:
         files.extractall(own := tempfile.mkdtemp(dir=parent), filter="data")
+    _add_entry_points(Path(own))
     with suppress(OSError):  # another worker was first
         os.rename(own, directory)
     return directory
+
+
+def _add_entry_points(source: Path) -> None:
+    """Hide the installed core's entry points, whose modules an earlier release may not have."""
+    project = source / "pyproject.toml"
+    points = tomllib.loads(project.read_text())["project"]["entry-points"]["dengine_sm"]
+    project.unlink()
+
+    metadata = source / f"dengine_sm-{__version__}.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text(f"Name: dengine-sm\nVersion: {__version__}\n")
+    lines = [f"{name} = {module}\n" for name, module in points.items()]
+    (metadata / "entry_points.txt").write_text("".join(["[dengine_sm]\n", *lines]))
 
 
 class Release:

@@ -151,6 +151,7 @@ async def test_an_append_is_in_doubt_if_etcd_is_full_and_then_silent():
 
     store = EtcdStore(EtcdLogOptions())
     store._link, store._head_value = FullThenSilent(), b"head"
+    store._known_revision = 0
 
     with pytest.raises(StoreUnavailableError) as caught:
         await store.append(1, "log", b"x", Place())
