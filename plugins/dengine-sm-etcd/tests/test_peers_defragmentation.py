@@ -174,7 +174,8 @@ async def test_a_full_member_waits_for_room_on_its_disk_and_then_recovers(tmp_pa
             health = Health(host)
             care = Care(cluster.options_of(host, 16 * MIB), cluster, health, tmp_path)
             with pytest.raises(RpcError, match="space exceeded"):
-                await leave_free_pages(cluster, host)
+                while True:  # etcd measures its file only when it commits a batch
+                    await cluster.call(host, pb.PutRequest(key=b"replaced", value=bytes(MIB)))
 
             assert [await accepts_writes() for _ in range(3)] == [False] * 3
             assert f"MiB free in {tmp_path}; free or enlarge that disk" in health.warning
