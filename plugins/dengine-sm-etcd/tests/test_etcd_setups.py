@@ -115,7 +115,7 @@ async def test_tls_verifies_both_sides(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 async def test_limits_are_named_and_a_full_etcd_is_still_read(tmp_path):
-    limits = "--max-request-bytes=131072", "--quota-backend-bytes=2000000", "--max-txn-ops=4"
+    limits = "--max-request-bytes=131072", "--quota-backend-bytes=2000000", "--max-txn-ops=5"
     with members(tmp_path, 1, *limits) as etcd:
         async with etcd.opened() as unaware:
             for size in 200_000, unaware.max_record_bytes:

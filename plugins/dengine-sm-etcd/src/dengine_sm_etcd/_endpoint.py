@@ -39,7 +39,7 @@ _ADVICE = {
     "permission denied": "the user needs a role with readwrite on log.options.prefix",
     "request is too large": _TOO_LARGE,
     "larger than max": _TOO_LARGE,
-    "too many operations": "the members need --max-txn-ops of at least 4",
+    "too many operations": "the members need --max-txn-ops of at least 5",
 }
 """The advice for each refusal that is final and has changed nothing, by a part of its message."""
 _ONLY_ROOT = (
