@@ -43,6 +43,8 @@ from dengine_sm.plugins._loader.outage import mask_of
 from dengine_sm.plugins._loader.source import MachineSource
 from dengine_sm.plugins._loader.trial_run import check_machine
 
+_MACHINE_PACKAGES = "dengine_sm.application", "dengine_sm.conformance._application"
+"""The packages that define `Machine` and `MachineTests`."""
 _SIGNS = {"apply", "query", "apply_chunk", "last_applied", "__getattr__"}
 """The attributes by which the kit recognizes that a class is meant as a state machine. One of them
 is enough, so that an incomplete class gets a list of its mistakes instead of a general error.
@@ -58,7 +60,7 @@ def machine_tests_of(name: str) -> type[Any] | None:
     machine = None
     if names_a_class(name):
         bases = getattr(import_class(name), "__mro__", ())
-        if not any(base.__module__.startswith("dengine_sm.application") for base in bases):
+        if not any(base.__module__.startswith(_MACHINE_PACKAGES) for base in bases):
             return None
     else:
         backend = find(Backend, name)
