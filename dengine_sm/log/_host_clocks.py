@@ -18,12 +18,14 @@ import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from dengine_sm._base.concurrency.retries import sleep
 from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.system.clock import JUMP_MS, deviation
+from dengine_sm.errors import CommitLogError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import ClockReading, pack_clock, pack_roll_call
@@ -110,13 +112,35 @@ class HostClocks:
         if clock.is_given:
             return
 
-        # A node has to start on a full store too. `run` then asks again.
+        # A node has to start on a full store too. `run` and `compare_late` then ask again.
         with suppress(StoreFullError, PurgedError, TimeoutError):
             await self._ask(self._tell)
             async with asyncio.timeout(_START_S):
                 await self._follower.until(self._is_decided)
 
+        clock.is_unchecked = not self._is_read_back
         self._log_problem()
+
+    async def compare_late(self) -> None:
+        """Make up for the comparison that the start had no room for, before the first commands.
+
+        Raises:
+            DEngineError: the commands must not be appended. A `Machine` has already run them, so
+                that is also the case if this host's clock turns out to be wrong.
+        """
+        if not self._is_read_back:
+            await self._ask(partial(self._appender.store, "state"))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_START_S):
+                    await self._follower.until(lambda: self._is_read_back and self._is_decided())
+
+        if not self._is_read_back:
+            raise CommitLogError("this host has not yet compared its clock with the others")
+
+        clock = self._client.clock
+        clock.is_unchecked = False
+        if clock.problem():
+            raise CommitLogError("this host has just found that its clock is wrong")
 
     async def _tell(self, state: bytes) -> None:
         follower = self._follower

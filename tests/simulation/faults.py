@@ -216,7 +216,8 @@ async def break_clock(host):
         host.check_node()
         with suppress(NotRunningError, ConnectionError):
             problem = await host.call(_clock_problem)
-            is_excused = host.skew_s != wrong_s or cluster.servers.full_s > 0
+            # A host learns the other clocks from records, which a full store refuses.
+            is_excused = host.skew_s != wrong_s or host.has_found_store_full
             Promise.WRONG_CLOCK_SHOWN.check(problem or is_excused, f"nothing on {host.name}")
 
     if dice().random() < 0.5:

@@ -9,9 +9,10 @@ from simulation.cluster import Host, scenario
 from simulation.keys import send
 from simulation.world import now
 
-from dengine_sm import Machine, Node, command, query
+from dengine_sm import CommitLogError, Machine, Node, command, query
 from dengine_sm.config import HistorySection
 from dengine_sm.kv import GrantLease, Put
+from dengine_sm.log._records import unpack_commands
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +81,31 @@ async def test_a_wrong_clock_runs_no_timer_early_and_is_shown(cluster, skew_s, w
     await asyncio.sleep(2)
     assert await problem_of(wrong) == ""
     assert "warning" not in await right.call(Node.describe_log)
+
+
+@pytest.mark.parametrize("skew_s", [0, DAY_S])
+@scenario
+async def test_a_host_that_starts_on_a_full_store_compares_its_clock_before_it_writes(
+    cluster, skew_s
+):
+    host = await join(cluster, machine="file")
+    await send(host, Put(b"first", b""))
+    host.kill()
+    host.set_clock(skew_s)
+
+    with host.trouble("finds the store full", is_full=True):
+        await host.start()
+        with pytest.raises(CommitLogError, match="full"):
+            await send(host, Put(b"refused", b""))
+
+    if skew_s:
+        with pytest.raises(CommitLogError, match="clock is wrong; nothing was committed"):
+            await send(host, Put(b"refused", b""))
+    await send(host, Put(b"second", b""))
+
+    last = [record for record in cluster.servers.records if record.kind == "log"][-1]
+    _, time_ms, _, _ = unpack_commands(last)
+    assert time_ms == pytest.approx(last.stored_ms, abs=1000)
 
 
 @scenario

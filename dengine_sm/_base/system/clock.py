@@ -108,6 +108,8 @@ class LogClock:
         self.boot_ms = source.boot_ms
         self.is_given = type(source) is not SystemClock
         """Whether the program has given the clock, which then is never overruled."""
+        self.is_unchecked = False
+        """Whether the comparison with the other clocks is overdue, so that no entry is appended."""
         self._others_ms: tuple[int, ...] = ()
         """The other known wall clocks, each minus this host's boot clock."""
         self._agreed_from_ms = -math.inf
@@ -268,6 +270,9 @@ class LogClock:
         boot_ms = self._source.boot_ms()
         if not self._agreed_from_ms <= wall_ms - boot_ms <= self._agreed_to_ms:
             wall_ms = self._corrected(wall_ms, boot_ms)
+
+        if self.is_unchecked:  # a wrong reading must not hold back the times of later entries
+            return max(wall_ms, self._wall_ms), self._elapsed_at_boot_ms + boot_ms
 
         if wall_ms >= self._wall_ms:
             self._wall_ms = wall_ms
