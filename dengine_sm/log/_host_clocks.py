@@ -21,14 +21,16 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
+from dengine_sm._base.concurrency.call_errors import lasting_like
 from dengine_sm._base.concurrency.retries import sleep
 from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm._base.signatures import offered
 from dengine_sm._base.system.clock import JUMP_MS, deviation
-from dengine_sm.errors import CommitLogError
+from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import ClockReading, pack_clock, pack_roll_call
+from dengine_sm.log._retry import InDoubtError
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreFullError
@@ -129,13 +131,14 @@ class HostClocks:
                 that is also the case if this host's clock turns out to be wrong.
         """
         if not self._is_read_back:
-            await self._ask(partial(self._appender.store, "state"))
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_START_S):
-                    await self._follower.until(lambda: self._is_read_back and self._is_decided())
-
-        if not self._is_read_back:
-            raise CommitLogError("this host has not yet compared its clock with the others")
+            try:
+                await self._ask(partial(self._appender.store, "state"))
+                await self._follower.until(lambda: self._is_read_back, outlasts_apply=True)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_START_S):
+                        await self._follower.until(self._is_decided)
+            except (InDoubtError, DataLossError) as exc:  # the commands themselves were not sent
+                raise lasting_like(exc, CommitLogError(str(exc))) from exc
 
         clock = self._client.clock
         clock.is_unchecked = False

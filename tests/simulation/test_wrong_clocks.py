@@ -108,6 +108,44 @@ async def test_a_host_that_starts_on_a_full_store_compares_its_clock_before_it_w
     assert time_ms == pytest.approx(last.stored_ms, abs=1000)
 
 
+async def start_on_a_full_store(cluster):
+    host = await join(cluster, machine="file")
+    await send(host, Put(b"first", b""))
+    host.kill()
+    with host.trouble("finds the store full", is_full=True):
+        await host.start()
+    return host
+
+
+@scenario
+async def test_a_late_comparison_waits_for_a_slow_follower(cluster):
+    host = await start_on_a_full_store(cluster)
+    client = host.service.node._core.log_abilities.unwrapped._client
+    read = client.read
+
+    async def read_slowly(after):
+        if records := await read(after):
+            await asyncio.sleep(2)
+        return records
+
+    client.read = read_slowly
+    with host.trouble("finds the store full", is_full=True):
+        await asyncio.sleep(3)
+
+    assert (await send(host, Put(b"second", b""))).succeeded
+
+
+@scenario
+async def test_a_late_comparison_in_doubt_leaves_no_command_in_doubt(cluster):
+    host = await start_on_a_full_store(cluster)
+
+    with (
+        host.trouble("loses answers", loses_answers=1.0),
+        pytest.raises(CommitLogError, match="nothing was committed"),
+    ):
+        await send(host, Put(b"second", b""))
+
+
 @scenario
 async def test_a_skew_of_under_a_minute_stays(cluster):
     await join(cluster)
