@@ -1,7 +1,7 @@
 """The flags and the configuration of the state machine, for the command `peers salvage`."""
 
 from dengine_sm.cli._target import PluginFlags, plugin_options
-from dengine_sm.config import StateMachineSection, load_config, sections_to_toml
+from dengine_sm.config import StateMachineSection, sections_to_toml, state_machine_in
 from dengine_sm.plugins._locations.parsing import Kind, parse
 
 __all__ = ["plugin_options", "sections_to_toml", "state_machine_section"]
@@ -12,5 +12,5 @@ def state_machine_section(
 ) -> StateMachineSection:
     """Return `[state_machine]` for a URL or a `.toml` file, and the flags of `plugin_options`."""
     parsed = parse(location)
-    config = load_config(parsed.path if parsed.kind is Kind.CONFIG else None)
-    return PluginFlags(machine, backend, options).applied_to(config.state_machine)
+    configured = state_machine_in(parsed.path if parsed.kind is Kind.CONFIG else None)
+    return PluginFlags(machine, backend, options).applied_to(configured)

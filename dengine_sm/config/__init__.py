@@ -594,6 +594,19 @@ def load_config(
     return config
 
 
+def state_machine_in(path: str | os.PathLike[str] | None) -> StateMachineSection:
+    """Return `[state_machine]` of a file, whose other sections may need variables that are not set.
+
+    Raises:
+        ConfigError: that section is wrong, or the file has an unknown one, which may be a typo.
+    """
+    document = {} if path is None else _read(path)
+    names = {name: {} if isinstance(value, dict) else value for name, value in document.items()}
+    structure(NodeConfig, names, where="")
+
+    return load_config(path, only="state_machine").state_machine
+
+
 def _setting_in(document: Mapping[str, Any], section: str, name: str) -> object:
     table = document.get(section)
     return table.get(name) if isinstance(table, dict) else None

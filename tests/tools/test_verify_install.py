@@ -118,7 +118,9 @@ def test_a_backup_file_needs_no_variable_of_the_log(tmp_path, monkeypatch):
     monkeypatch.delenv("LOG", raising=False)
     asyncio.run(write(tmp_path, "file"))
     config = tmp_path / "node.toml"
-    config.write_text('[state_machine]\nbackend = "memory"\n[log]\nurl = "$LOG"')
+    config.write_text(
+        '[state_machine]\nbackend = "memory"\n[log]\nurl = "$LOG"\n[node]\ndata_dir = "$LOG"'
+    )
 
     verified = cli("verify", "--target", tmp_path / "backup.tar", "--config", config)
 
