@@ -598,11 +598,14 @@ def state_machine_in(path: str | os.PathLike[str] | None) -> StateMachineSection
     """Return `[state_machine]` of a file, whose other sections may need variables that are not set.
 
     Raises:
-        ConfigError: that section is wrong, or the file has an unknown one, which may be a typo.
+        ConfigError: that section is wrong, or any name is unknown, which may be meant for it.
     """
-    document = {} if path is None else _read(path)
-    names = {name: {} if isinstance(value, dict) else value for name, value in document.items()}
-    structure(NodeConfig, names, where="")
+    try:
+        return load_config(path).state_machine
+    except ConfigError as exc:
+        for problem in exc.problems:
+            if problem.startswith("state_machine") or "unknown name " in problem:
+                raise
 
     return load_config(path, only="state_machine").state_machine
 

@@ -127,14 +127,26 @@ def test_a_backup_file_needs_no_variable_of_the_log(tmp_path, monkeypatch):
     assert "'memory' has installed" in verified.stdout
 
 
-def test_a_mistyped_section_is_refused(tmp_path):
+@pytest.mark.parametrize(
+    ("text", "variable", "problem"),
+    [
+        ('[state_machin]\nbackend = "memory"', "", "did you mean 'state_machine'"),
+        ('[node]\nbackend = "memory"', "", "unknown name 'backend'"),
+        ('state_machine = "memory"', "", "state_machine: expected"),
+        ("", "DENGINE_SM__STATEMACHINE__BACKEND", "did you mean 'state_machine'"),
+    ],
+)
+def test_a_misplaced_backend_is_refused(tmp_path, monkeypatch, text, variable, problem):
     asyncio.run(write(tmp_path, "file"))
     config = tmp_path / "node.toml"
-    config.write_text('[state_machin]\nbackend = "memory"')
+    config.write_text(text + '\n[log]\nurl = "$LOG"')
+    monkeypatch.delenv("LOG", raising=False)
+    if variable:
+        monkeypatch.setenv(variable, "memory")
 
     refused = cli("verify", "--target", tmp_path / "backup.tar", "--config", config, code=3)
 
-    assert "did you mean 'state_machine'" in refused.output
+    assert problem in refused.output
 
 
 def test_an_application_installs(tmp_path):
