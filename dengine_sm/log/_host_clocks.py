@@ -117,8 +117,7 @@ class HostClocks:
         # A node has to start on a full store too. `run` and `compare_late` then ask again.
         with suppress(StoreFullError, PurgedError, TimeoutError):
             await self._ask(self._tell)
-            async with asyncio.timeout(_START_S):
-                await self._follower.until(self._is_decided)
+            await self._wait_for_answers()
 
         clock.is_unchecked = not self._is_read_back
         self._log_problem()
@@ -130,20 +129,31 @@ class HostClocks:
             DEngineError: the commands must not be appended. A `Machine` has already run them, so
                 that is also the case if this host's clock turns out to be wrong.
         """
-        if not self._is_read_back:
-            try:
+        try:
+            if not self._is_read_back:
                 await self._ask(partial(self._appender.store, "state"))
-                await self._follower.until(lambda: self._is_read_back, outlasts_apply=True)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_START_S):
-                        await self._follower.until(self._is_decided)
-            except (InDoubtError, DataLossError) as exc:  # the commands themselves were not sent
-                raise lasting_like(exc, CommitLogError(str(exc))) from exc
+                await self._read_back()
+            await self._wait_for_answers()
+        except (InDoubtError, DataLossError) as exc:  # the commands themselves were not sent
+            raise lasting_like(exc, CommitLogError(str(exc))) from exc
 
         clock = self._client.clock
         clock.is_unchecked = False
         if clock.problem():
-            raise CommitLogError("this host has just found that its clock is wrong")
+            raise CommitLogError("a retry uses the other clocks, since this host's clock is wrong")
+
+    async def _read_back(self) -> None:
+        """Wait until this node has read its question, for as long as that would still count."""
+        try:
+            async with asyncio.timeout(_FRESH_S):
+                await self._follower.until(lambda: self._is_read_back, outlasts_apply=True)
+        except TimeoutError:
+            raise CommitLogError("this host reads the log too late to compare its clock") from None
+
+    async def _wait_for_answers(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_START_S):
+                await self._follower.until(self._is_decided)
 
     async def _tell(self, state: bytes) -> None:
         follower = self._follower

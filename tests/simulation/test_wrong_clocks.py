@@ -117,22 +117,71 @@ async def start_on_a_full_store(cluster):
     return host
 
 
-@scenario
-async def test_a_late_comparison_waits_for_a_slow_follower(cluster):
-    host = await start_on_a_full_store(cluster)
+def delay_reads(host, delay_s):
     client = host.service.node._core.log_abilities.unwrapped._client
     read = client.read
 
     async def read_slowly(after):
         if records := await read(after):
-            await asyncio.sleep(2)
+            await asyncio.sleep(delay_s)
         return records
 
     client.read = read_slowly
+
+
+@scenario
+async def test_a_late_comparison_waits_for_a_slow_follower(cluster):
+    host = await start_on_a_full_store(cluster)
+    delay_reads(host, 2)
     with host.trouble("finds the store full", is_full=True):
         await asyncio.sleep(3)
 
     assert (await send(host, Put(b"second", b""))).succeeded
+
+
+@scenario
+async def test_a_late_comparison_gives_up_on_a_follower_that_is_far_behind(cluster):
+    host = await start_on_a_full_store(cluster)
+    delay_reads(host, 22)
+    with host.trouble("finds the store full", is_full=True):
+        await asyncio.sleep(3)
+
+    with pytest.raises(CommitLogError, match="nothing was committed"):
+        await send(host, Put(b"second", b""))
+
+
+@scenario
+async def test_the_first_command_waits_for_the_answers_to_an_earlier_question(cluster):
+    cluster.servers.skew_s = DAY_S  # so only the answers overrule the wrong clock
+    *right, wrong = await cluster.start("file", 3)
+    wrong.kill()
+    wrong.set_clock(DAY_S)
+    for host in right:
+        delay_reads(host, 0.5)
+
+    with wrong.trouble("finds the store full", is_full=True):
+        await wrong.start()
+    clocks = wrong.service.node._core.log_abilities.unwrapped._clocks
+    while not clocks._is_read_back:
+        await asyncio.sleep(0.01)
+
+    with pytest.raises(CommitLogError, match="clock is wrong; nothing was committed"):
+        await send(wrong, Put(b"refused", b""))
+
+
+@scenario
+async def test_a_wrong_clock_is_no_downtime_after_a_start_on_a_full_store(cluster):
+    host = await join(cluster, machine="file")
+    await send(host, Put(b"key", b"", 3_600_000))
+    host.kill()
+    await asyncio.sleep(4)
+    host.set_clock(DAY_S)
+
+    with host.trouble("finds the store full", is_full=True):
+        await host.start()
+    await asyncio.sleep(10)
+
+    assert await keys_of(host) == [b"key"]
 
 
 @scenario
