@@ -604,7 +604,9 @@ def state_machine_in(path: str | os.PathLike[str] | None) -> StateMachineSection
         return load_config(path).state_machine
     except ConfigError as exc:
         for problem in exc.problems:
-            if problem.startswith("state_machine") or "unknown name " in problem:
+            # With a hidden secret, the names have not been checked.
+            may_be_misplaced = "unknown name " in problem or "in place of a secret" in problem
+            if may_be_misplaced or problem.startswith("state_machine"):
                 raise
 
     return load_config(path, only="state_machine").state_machine
