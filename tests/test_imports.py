@@ -20,7 +20,9 @@ def python(code):
 
 def test_importing_the_package_loads_nothing_heavy():
     heavy = {"google.protobuf", "rich", "click", "pytest", "hypothesis", "jinja2", "cattrs"}
-    heavy |= {"asyncio", "attrs", "ast", "inspect"}  # each probe of a container imports the package
+    heavy |= {"asyncio", "attrs", "inspect"}  # each probe of a container imports the package
+    if sys.version_info < (3, 14):  # from then on, any `NamedTuple` imports it
+        heavy.add("ast")
 
     assert python(f"import sys, dengine_sm; print(sorted({heavy!r} & set(sys.modules)))") == "[]"
 
