@@ -162,7 +162,9 @@ def _measure(program: str, root: Path, round_s: float) -> tuple[float, float, fl
     *others, last = sorted(os.sched_getaffinity(0))
     with tempfile.TemporaryDirectory(dir=root) as folder, ExitStack() as stack:
         put = _PROGRAMS[program][1](stack, Path(folder))
-        _rate(put, 2)  # until then, a new log makes one more system call for each append
+        # At first, a new log makes one more system call for each append, and a service imports its
+        # server in the background.
+        _rate(put, 6)
         alone, stop = _rate(put, round_s / 3), threading.Event()
         for thread in os.listdir("/proc/self/task"):
             with suppress(ProcessLookupError):

@@ -58,6 +58,8 @@ def _serve(pipe: Pipe, places: Sequence[str], cache: Path) -> None:
             shop = stack.enter_context(connect(Shop, place).serve())
             shop.execute(Shop.sell)
             shop.query(Shop.total)
+            if not usages:
+                time.sleep(_SETTLE_S)  # some imports follow a start in the background
             usages.append(_usage())
         pipe.send(None)
         seconds, began_s = pipe.recv(), time.process_time()
