@@ -597,6 +597,8 @@ def load_config(
 def state_machine_in(path: str | os.PathLike[str] | None) -> StateMachineSection:
     """Return `[state_machine]` of a file, whose other sections may need variables that are not set.
 
+    The log's plugin is not loaded, so the names in `[log.options]` are not checked.
+
     Raises:
         ConfigError: that section is wrong, or any name is unknown, which may be meant for it.
     """
@@ -604,9 +606,9 @@ def state_machine_in(path: str | os.PathLike[str] | None) -> StateMachineSection
         return load_config(path).state_machine
     except ConfigError as exc:
         for problem in exc.problems:
-            # With a hidden secret, the names have not been checked.
-            may_be_misplaced = "unknown name " in problem or "in place of a secret" in problem
-            if may_be_misplaced or problem.startswith("state_machine"):
+            # Beside a hidden secret, and in a section that is no table, no name has been checked.
+            is_unchecked = "in place of a secret" in problem or "expected a table" in problem
+            if is_unchecked or "unknown name " in problem or problem.startswith("state_machine"):
                 raise
 
     return load_config(path, only="state_machine").state_machine

@@ -132,6 +132,7 @@ def test_a_backup_file_needs_no_variable_of_the_log(tmp_path, monkeypatch):
     [
         ('[state_machin]\nbackend = "memory"', "", "did you mean 'state_machine'"),
         ('[node]\nbackend = "memory"', "", "unknown name 'backend'"),
+        ('[[node]]\nbackend = "memory"', "", "node: expected a table"),
         ('state_machine = "memory"', "", "state_machine: expected"),
         ('[state_machin]\n[server]\nroot_token = "<hidden>"', "", "in place of a secret"),
         ("", "DENGINE_SM__STATEMACHINE__BACKEND", "did you mean 'state_machine'"),
