@@ -41,6 +41,9 @@ _FRESH_S = 20.0
 """For how long after its question a node takes readings, and so the most by which one is late."""
 _START_S = 1.5
 """How long a start waits for answers. A host of 0.14.0 answers at its next heartbeat."""
+_FIRST_CLOCK_S = 10.0
+"""How much longer a start waits while its clock may be far ahead, and no other one is known."""
+_POLL_S = 0.25
 _CHECK_S = 1.0
 _SET_MS = 5000
 """A host asks again when its clock has changed by this much since its last question."""
@@ -119,18 +122,18 @@ class HostClocks:
             await self._ask(self._tell)
             await self._wait_for_answers()
 
-        clock.is_unchecked = not self._is_read_back
+        clock.is_unchecked = not self._is_read_back or self._awaits_first_clock()
         self._log_problem()
 
     async def compare_late(self) -> None:
-        """Make up for the comparison that the start had no room for, before the first commands.
+        """Make up for the comparison that the start could not finish, before the first commands.
 
         Raises:
             DEngineError: the commands must not be appended. A `Machine` has already run them, so
                 that is also the case if this host's clock turns out to be wrong.
         """
         try:
-            if not self._is_read_back:
+            if not self._is_read_back or self._awaits_first_clock():
                 await self._ask(partial(self._appender.store, "state"))
                 await self._read_back()
             await self._wait_for_answers()
@@ -154,6 +157,18 @@ class HostClocks:
         with suppress(TimeoutError):
             async with asyncio.timeout(_START_S):
                 await self._follower.until(self._is_decided)
+
+        # A silent node is either slow, or it was killed and soon stops counting as live.
+        deadline_s = time.monotonic() + _FIRST_CLOCK_S
+        while self._awaits_first_clock() and time.monotonic() < deadline_s:
+            await asyncio.sleep(_POLL_S)
+            await self._find_live_nodes()
+
+    def _awaits_first_clock(self) -> bool:
+        """Tell whether only a live node's missing answer could show that this clock is ahead."""
+        if self._has_server_clock or self._offsets_ms or self._others <= self._answered:
+            return False
+        return self._client.clock.is_long_after_entries()
 
     async def _tell(self, state: bytes) -> None:
         follower = self._follower

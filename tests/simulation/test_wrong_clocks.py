@@ -1,12 +1,14 @@
 """One host's wrong clock ends nothing early, and a key's TTL counts the downtime of a cluster."""
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from simulation import world
 from simulation.cluster import Host, scenario
 from simulation.keys import send
+from simulation.store import Store
 from simulation.world import now
 
 from dengine_sm import CommitLogError, Machine, Node, command, query
@@ -182,6 +184,47 @@ async def test_a_wrong_clock_is_no_downtime_after_a_start_on_a_full_store(cluste
     await asyncio.sleep(10)
 
     assert await keys_of(host) == [b"key"]
+
+
+@pytest.fixture
+def without_a_server_clock(monkeypatch):
+    monkeypatch.setattr(Store, "use_clock", lambda self, wall_ms: None, raising=False)
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@pytest.mark.parametrize("silent_s", [5, 15, 30])
+@scenario
+async def test_a_wrong_clock_ends_no_ttl_while_a_live_host_cannot_answer(cluster, silent_s):
+    right = await join(cluster, machine="file")
+    await send(right, Put(b"key", b"", 3_600_000))
+
+    with right.trouble("finds the store full", is_full=True):
+        joining = asyncio.create_task(join(cluster, DAY_S, "file"))
+        await asyncio.sleep(silent_s)
+    wrong = await joining
+
+    with suppress(CommitLogError):  # a late comparison refuses one command
+        await send(wrong, Put(b"first", b""))
+    await send(wrong, Put(b"second", b""))
+    await asyncio.sleep(10)
+
+    assert b"key" in await keys_of(right)
+    assert await problem_of(right) == ""
+    assert "ahead" in await problem_of(wrong)
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@scenario
+async def test_a_killed_host_that_still_seems_live_hides_no_downtime(cluster):
+    first, second = await cluster.start("file", 2)
+    await send(first, Put(b"key", b"", 3_600_000))
+    first.kill()
+    second.kill()
+
+    second.set_clock(DAY_S)  # as after a day in which the servers were down too
+    await second.start()
+
+    assert await keys_of(second) == []
 
 
 @scenario

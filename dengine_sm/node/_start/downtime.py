@@ -84,7 +84,7 @@ class _KeysAfterDowntime:
         if clock.others_joined_ms < elapsed_ms:
             return 0  # a node has run ever since, whatever the wall clocks say
         if clock.is_unchecked:
-            return 0  # a full store has refused the comparison, and the time may be a wrong clock's
+            return 0  # no other clock has confirmed this one, so the time may be a wrong clock's
 
         self._clock_offset_ms = clock.offset_ms()
         if (log := self._core.log_abilities.unwrapped) is not None:
