@@ -55,7 +55,7 @@ decode_prefix: Callable[[bytes | memoryview], Any] = partial(cbor2.loads, **_GUA
 decode_next: Callable[[IO[bytes]], Any] = partial(cbor2.load, **_GUARDS)
 """Decode the next item of a binary stream."""
 
-_FOREIGN_GUARDS = _GUARDS | {"strict_hashable_types": True}
+_FOREIGN_GUARDS: dict[str, Any] = _GUARDS | {"strict_hashable_types": True}
 _load_foreign: Callable[[IO[bytes]], Any] = partial(cbor2.load, **_FOREIGN_GUARDS)
 _loads_foreign: Callable[[bytes], Any] = partial(cbor2.loads, **_FOREIGN_GUARDS)
 

@@ -279,7 +279,8 @@ class LocalReader:
         self.running[token] = None
         try:
             async with asyncio.timeout(timeout_s if self._worker else None):
-                return await self._threads.run(partial(copy_context().run, contained, run, query))
+                work: Callable[[], T] = partial(copy_context().run, contained, run, query)
+                return await self._threads.run(work)
         except TimeoutError:
             error = too_late(timeout_s, False)
             add_cause(error, self._directory)

@@ -113,13 +113,12 @@ def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
 
     Return the source lines that have sent or received on a socket that was open before.
     """
-    traffic: set[str]
     [(sources, traffic)] = case.trial.spawn(apply_watched, case.trial.directory(), chunks)
     case.note_log(chunks)
     for what, place in sources.items():
         expected = "only the command, the state, and the entry with its time_ms"
         case.add(f"{what} while applying", expected, place)
-    return traffic
+    return set(traffic)
 
 
 def _keep_deadlines(case: Case) -> None:

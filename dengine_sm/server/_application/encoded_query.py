@@ -13,6 +13,9 @@ async def run_query(node: Node, query: bytes, read: ReadSet | None = None) -> Ap
     """Run an encoded query; return what it returned or raised, encoded as for a command."""
     node.machine_class  # noqa: B018 - raises at once unless the node runs
     try:
-        return await read_machine(node, lambda application: application.answer_query(query, read))
+        result: ApplyResult = await read_machine(
+            node, lambda application: application.answer_query(query, read)
+        )
     except TypeError as exc:
         raise InvalidRequestError(str(exc)) from exc
+    return result
