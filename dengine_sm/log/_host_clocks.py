@@ -42,7 +42,7 @@ _FRESH_S = 20.0
 _START_S = 1.5
 """How long a start waits for answers. A host of 0.14.0 answers at its next heartbeat."""
 _FIRST_CLOCK_S = 10.0
-"""How much longer a start waits while its clock may be far ahead, and no other one is known."""
+"""How much longer a start waits for an answer that is held up, if its clock may be far ahead."""
 _POLL_S = 0.25
 _CHECK_S = 1.0
 _SET_MS = 5000
@@ -89,9 +89,13 @@ class HostClocks:
         self._asked = _Question(-math.inf, None)
         self._is_read_back = False
         """Whether this node has read its last question, so that further readings are recent."""
+        self._asked_at = 0
+        """The position of that question, once this node has read it."""
         self._others: set[str] = set()
         self._answered: set[str] = set()
         """The other live nodes, and those that have answered the last question."""
+        self._is_answer_held_up = False
+        """Whether the last wait has ended without the one answer that could overrule this clock."""
         self._upgraded: set[str] = set()
         """The nodes that write `clock/1` records, so that their roll calls say nothing new."""
 
@@ -122,7 +126,7 @@ class HostClocks:
             await self._ask(self._tell)
             await self._wait_for_answers()
 
-        clock.is_unchecked = not self._is_read_back or self._awaits_first_clock()
+        clock.is_unchecked = not self._is_read_back or self._is_answer_held_up
         self._log_problem()
 
     async def compare_late(self) -> None:
@@ -133,12 +137,18 @@ class HostClocks:
                 that is also the case if this host's clock turns out to be wrong.
         """
         try:
-            if not self._is_read_back or self._awaits_first_clock():
+            if not self._is_read_back or self._is_answer_held_up:
                 await self._ask(partial(self._appender.store, "state"))
                 await self._read_back()
             await self._wait_for_answers()
         except (InDoubtError, DataLossError) as exc:  # the commands themselves were not sent
             raise lasting_like(exc, CommitLogError(str(exc))) from exc
+
+        if self._is_answer_held_up:
+            raise CommitLogError(
+                "this host's clock may be ahead, and another host reads the log but cannot write "
+                "its own time there; repair or stop that host, and try again"
+            )
 
         clock = self._client.clock
         clock.is_unchecked = False
@@ -158,17 +168,27 @@ class HostClocks:
             async with asyncio.timeout(_START_S):
                 await self._follower.until(self._is_decided)
 
-        # A silent node is either slow, or it was killed and soon stops counting as live.
         deadline_s = time.monotonic() + _FIRST_CLOCK_S
-        while self._awaits_first_clock() and time.monotonic() < deadline_s:
+        self._is_answer_held_up = await self._is_first_clock_owed()
+        while self._is_answer_held_up and time.monotonic() < deadline_s:
             await asyncio.sleep(_POLL_S)
-            await self._find_live_nodes()
+            self._is_answer_held_up = await self._is_first_clock_owed()
 
-    def _awaits_first_clock(self) -> bool:
-        """Tell whether only a live node's missing answer could show that this clock is ahead."""
-        if self._has_server_clock or self._offsets_ms or self._others <= self._answered:
+    async def _is_first_clock_owed(self) -> bool:
+        """Tell whether this clock may be far ahead, and only an answer that is owed can show that.
+
+        A node owes its answer once it has read the question. One that was killed, or that still
+        loads its state, is also among the members, but must not delay the start.
+        """
+        if self._has_server_clock or self._offsets_ms or not self._is_read_back:
             return False
-        return self._client.clock.is_long_after_entries()
+
+        silent = self._others - self._answered
+        if not silent or not self._client.clock.is_long_after_entries():
+            return False
+
+        members = await self._client.members()
+        return any(node.position >= self._asked_at for node in members if node.name in silent)
 
     async def _tell(self, state: bytes) -> None:
         follower = self._follower
@@ -283,6 +303,7 @@ class HostClocks:
         if reading.node == self._node:
             if is_recent and reading.is_question and reading.wall_ms == self._asked.wall_ms:
                 self._is_read_back = True
+                self._asked_at = self._follower.decoder.position.sequence
                 if self._has_server_clock:
                     self._take(_SERVER, reading.stored_ms)
             return

@@ -15,6 +15,7 @@ from dengine_sm import CommitLogError, Machine, Node, command, query
 from dengine_sm.config import HistorySection
 from dengine_sm.kv import GrantLease, Put
 from dengine_sm.log._records import unpack_commands
+from dengine_sm.node._start import steps
 
 pytestmark = pytest.mark.slow
 
@@ -215,6 +216,22 @@ async def test_a_wrong_clock_ends_no_ttl_while_a_live_host_cannot_answer(cluster
 
 @pytest.mark.usefixtures("without_a_server_clock")
 @scenario
+async def test_a_command_is_refused_until_the_host_that_cannot_answer_stops(cluster):
+    silent = await join(cluster, machine="file")
+    await send(silent, Put(b"key", b""))
+    await asyncio.sleep(100)
+
+    with silent.trouble("finds the store full", is_full=True):
+        new = await join(cluster, machine="file")
+        with pytest.raises(CommitLogError, match=r"stop that host.*nothing was committed"):
+            await send(new, Put(b"refused", b""))
+        silent.kill()
+
+    assert (await send(new, Put(b"second", b""))).succeeded
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@scenario
 async def test_a_killed_host_that_still_seems_live_hides_no_downtime(cluster):
     first, second = await cluster.start("file", 2)
     await send(first, Put(b"key", b"", 3_600_000))
@@ -225,6 +242,32 @@ async def test_a_killed_host_that_still_seems_live_hides_no_downtime(cluster):
     await second.start()
 
     assert await keys_of(second) == []
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@scenario
+async def test_a_host_that_loads_slowly_delays_no_start_and_hides_no_downtime(cluster, monkeypatch):
+    quick, slow = await cluster.start("file", 2)
+    await send(quick, Put(b"key", b"", 100_000))
+    quick.kill()
+    slow.kill()
+    await asyncio.sleep(200)
+
+    open_state = steps._open_state
+
+    async def open_slowly(core):
+        if core.config.node.name == slow.name:
+            await asyncio.sleep(30)
+        await open_state(core)
+
+    monkeypatch.setattr(steps, "_open_state", open_slowly)
+    began_s = now()
+    loading = asyncio.create_task(slow.start())
+    await quick.start()
+
+    assert now() - began_s < 2
+    assert await keys_of(quick) == []
+    await loading
 
 
 @scenario
