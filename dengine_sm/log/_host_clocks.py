@@ -90,7 +90,7 @@ class HostClocks:
         self._is_read_back = False
         """Whether this node has read its last question, so that further readings are recent."""
         self._asked_at = 0
-        """The position of that question, once this node has read it."""
+        """The position of that question, or of the roll call that belongs to it."""
         self._others: set[str] = set()
         self._answered: set[str] = set()
         """The other live nodes, and those that have answered the last question."""
@@ -294,6 +294,9 @@ class HostClocks:
     def _note(self, reading: ClockReading) -> None:
         """Take a clock from a record that this node has just read."""
         is_recent = time.monotonic() - self._asked.sent_s < _FRESH_S
+        if reading.node == self._node and reading.is_question:
+            self._asked_at = self._follower.decoder.position.sequence
+
         if reading.is_roll_call:
             is_of_writer = not self._has_server_clock and reading.node not in self._upgraded
             if is_of_writer and reading.node != self._node and is_recent and self._is_read_back:
@@ -303,7 +306,6 @@ class HostClocks:
         if reading.node == self._node:
             if is_recent and reading.is_question and reading.wall_ms == self._asked.wall_ms:
                 self._is_read_back = True
-                self._asked_at = self._follower.decoder.position.sequence
                 if self._has_server_clock:
                     self._take(_SERVER, reading.stored_ms)
             return

@@ -15,6 +15,7 @@ from dengine_sm import CommitLogError, Machine, Node, command, query
 from dengine_sm.config import HistorySection
 from dengine_sm.kv import GrantLease, Put
 from dengine_sm.log._records import unpack_commands
+from dengine_sm.node._applier import Applier
 from dengine_sm.node._start import steps
 
 pytestmark = pytest.mark.slow
@@ -244,6 +245,17 @@ async def test_a_killed_host_that_still_seems_live_hides_no_downtime(cluster):
     assert await keys_of(second) == []
 
 
+def delay_opening(monkeypatch, host, delay_s):
+    open_state = steps._open_state
+
+    async def open_slowly(core):
+        if core.config.node.name == host.name:
+            await asyncio.sleep(delay_s)
+        await open_state(core)
+
+    monkeypatch.setattr(steps, "_open_state", open_slowly)
+
+
 @pytest.mark.usefixtures("without_a_server_clock")
 @scenario
 async def test_a_host_that_loads_slowly_delays_no_start_and_hides_no_downtime(cluster, monkeypatch):
@@ -253,14 +265,7 @@ async def test_a_host_that_loads_slowly_delays_no_start_and_hides_no_downtime(cl
     slow.kill()
     await asyncio.sleep(200)
 
-    open_state = steps._open_state
-
-    async def open_slowly(core):
-        if core.config.node.name == slow.name:
-            await asyncio.sleep(30)
-        await open_state(core)
-
-    monkeypatch.setattr(steps, "_open_state", open_slowly)
+    delay_opening(monkeypatch, slow, 30)
     began_s = now()
     loading = asyncio.create_task(slow.start())
     await quick.start()
@@ -268,6 +273,33 @@ async def test_a_host_that_loads_slowly_delays_no_start_and_hides_no_downtime(cl
     assert now() - began_s < 2
     assert await keys_of(quick) == []
     await loading
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@pytest.mark.parametrize("delay_ms", range(4, 20, 2))
+@scenario
+async def test_a_host_that_replays_slowly_hides_no_downtime(cluster, monkeypatch, delay_ms):
+    """After some of the delays, the slow host reads the question but not its roll call."""
+    quick, slow = await cluster.start("file", 2)
+    slow.kill()
+    await send(quick, Put(b"key", b"", 100_000))
+    quick.kill()
+    await asyncio.sleep(200)
+
+    delay_opening(monkeypatch, slow, delay_ms / 1000)
+    apply = Applier._apply
+
+    async def apply_slowly(*arguments):
+        if world.current().process.host is slow:
+            await asyncio.sleep(40)
+        await apply(*arguments)
+
+    monkeypatch.setattr(Applier, "_apply", apply_slowly)
+    replaying = asyncio.create_task(slow.start())
+    await quick.start()
+
+    assert await keys_of(quick) == []
+    await replaying
 
 
 @scenario
