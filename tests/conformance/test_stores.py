@@ -164,7 +164,8 @@ def test_a_store_that_mishandles_a_network_fault_fails(
         try:
             return await append(self, key, kind, data, after)
         except StoreUnavailableError:
-            in_doubt.append(data)
+            if kind == "log":
+                in_doubt.append(data)
             raise
 
     trial = routed_trial_of(BROKEN[name][1], tmp_path, echo_port)
@@ -185,7 +186,8 @@ def test_a_store_that_bypasses_the_proxy_fails(tmp_path, echo_port, monkeypatch)
 
     class Direct(Unsynced):
         async def append(self, key, kind, data, after):
-            appended.append(data)
+            if kind == "log":  # other records have a node's name, such as `node4-1ecb57`
+                appended.append(data)
             return await super().append(key, kind, data, after)
 
     trial = routed_trial_of(lambda path, _: Direct(path), tmp_path, echo_port)
