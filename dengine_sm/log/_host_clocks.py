@@ -30,7 +30,7 @@ from dengine_sm.errors import CommitLogError, DataLossError
 from dengine_sm.log._appender import Appender
 from dengine_sm.log._follower import Follower
 from dengine_sm.log._records import ClockReading, pack_clock, pack_roll_call
-from dengine_sm.log._retry import InDoubtError
+from dengine_sm.log._retry import PAUSE_S, InDoubtError
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreFullError
@@ -41,9 +41,8 @@ _FRESH_S = 20.0
 """For how long after its question a node takes readings, and so the most by which one is late."""
 _START_S = 1.5
 """How long a start waits for answers. A host of 0.14.0 answers at its next heartbeat."""
-_FIRST_CLOCK_S = 10.0
+_HELD_UP_S = 10.0
 """How much longer a start waits for an answer that is held up, if its clock may be far ahead."""
-_POLL_S = 0.25
 _CHECK_S = 1.0
 _SET_MS = 5000
 """A host asks again when its clock has changed by this much since its last question."""
@@ -168,17 +167,17 @@ class HostClocks:
             async with asyncio.timeout(_START_S):
                 await self._follower.until(self._is_decided)
 
-        deadline_s = time.monotonic() + _FIRST_CLOCK_S
-        self._is_answer_held_up = await self._is_first_clock_owed()
+        deadline_s = time.monotonic() + _HELD_UP_S
+        self._is_answer_held_up = await self._find_held_up_answer()
         while self._is_answer_held_up and time.monotonic() < deadline_s:
-            await asyncio.sleep(_POLL_S)
-            self._is_answer_held_up = await self._is_first_clock_owed()
+            await asyncio.sleep(PAUSE_S)
+            self._is_answer_held_up = await self._find_held_up_answer()
 
-    async def _is_first_clock_owed(self) -> bool:
-        """Tell whether this clock may be far ahead, and only an answer that is owed can show that.
+    async def _find_held_up_answer(self) -> bool:
+        """Tell whether this clock may be far ahead, and only a held-up answer can show that.
 
-        A node owes its answer once it has read the question. One that was killed, or that still
-        loads its state, is also among the members, but must not delay the start.
+        An answer is held up once its node has read the question. A node that was killed, or that
+        still loads its state, is also among the members, but must not delay the start.
         """
         if self._has_server_clock or self._offsets_ms or not self._is_read_back:
             return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from typing import cast
 
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
@@ -118,7 +119,7 @@ def expect_log_alone(case: Case, chunks: Sequence[EntryBlock]) -> set[str]:
     for what, place in sources.items():
         expected = "only the command, the state, and the entry with its time_ms"
         case.add(f"{what} while applying", expected, place)
-    return set(traffic)
+    return cast("set[str]", traffic)
 
 
 def _keep_deadlines(case: Case) -> None:
