@@ -25,7 +25,8 @@ from dengine_sm.config import NodeConfig, config_to_toml
 
 SECOND_PREVIEW = "6286cdb"
 LAST_RELEASE = "63ffb0d"
-"""0.14.0, the only release whose processes run beside those of this tree, or after them."""
+"""0.14.0, whose processes most tests of mixed releases run beside those of this tree."""
+RELEASE_0_15 = "8cc1c82"
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
