@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Mapping, MappingView, Set
+from collections.abc import ItemsView, Mapping, MappingView, Set
 from contextlib import suppress
 from copy import copy
 from datetime import timedelta
@@ -13,6 +13,7 @@ from typing import Any
 from dengine_sm.application._types.base import Type
 from dengine_sm.application._types.kinds import Collection, Document, OneOf, Scalar
 from dengine_sm.application._types.structures import NamedItems, Structure, TypedKeys
+from dengine_sm.application._types.subclasses import plain_value
 from dengine_sm.application._types.values import call_codec
 
 
@@ -32,12 +33,6 @@ class SelectedPairs(Selected):
     """
 
 
-_BASE_VALUE: dict[type, Callable[[Any], Any]] = {
-    str: str.__str__,
-    int: int.__int__,
-    float: float.__float__,
-    bytes: bytes.__bytes__,
-}
 _STANDS_FOR: dict[type, tuple[type, ...]] = {
     list: (list, MappingView),
     tuple: (tuple, Selected),
@@ -60,9 +55,9 @@ def coerced(type_: Type, value: Any) -> Any:
 
     if isinstance(type_, Document):
         if isinstance(value, Mapping):
-            return {_base_value(key): coerced(type_, item) for key, item in value.items()}
+            return {plain_value(key): coerced(type_, item) for key, item in value.items()}
         is_array = isinstance(value, _STANDS_FOR[list])
-        return [coerced(type_, item) for item in value] if is_array else _base_value(value)
+        return [coerced(type_, item) for item in value] if is_array else plain_value(value)
 
     if isinstance(type_, OneOf):
         for member in sorted(type_.parts, key=lambda part: type(value) not in part.classes):
@@ -71,13 +66,6 @@ def coerced(type_: Type, value: Any) -> Any:
                 call_codec(member).encode(converted)
                 return converted
 
-    return value
-
-
-def _base_value(value: Any) -> Any:
-    for cls, convert in _BASE_VALUE.items():
-        if isinstance(value, cls) and type(value) is not bool:
-            return convert(value)
     return value
 
 
@@ -90,7 +78,7 @@ def _scalar(cls: type, value: Any) -> Any:
     """
     if type(value) is int and (cls is Decimal or (cls is timedelta and value == 0)):
         return cls(value)
-    return _base_value(value)
+    return plain_value(value)
 
 
 def _collection(type_: Collection, value: Any) -> Any:
