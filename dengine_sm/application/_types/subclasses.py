@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from operator import call
 from typing import Any
 
 from dengine_sm.application._types.misfits import IS_REPLAYING
@@ -43,16 +44,17 @@ def value_to_encode(value: object) -> object:
     return plain_value(value)
 
 
-def encode_exactly(encoders: Sequence[Callable[[Any], Any]], values: Sequence[object]) -> list[Any]:
-    """Encode each value with its encoder; raise TypeError if one is wrong or has to be converted.
+def encode_exactly(
+    encoders: Sequence[Callable[[Any], Any]], values: Sequence[object]
+) -> list[Any] | None:
+    """Encode each value with its encoder; return None if a value is wrong or has to be converted.
 
     An immutable value that passes can be handed on as it is, without a copy.
     """
-    data = []
     token = NEEDS_EXACT_CLASSES.set(True)
     try:
-        for encode, value in zip(encoders, values, strict=True):
-            data.append(encode(value))  # noqa: PERF401 - a comprehension is another call
+        return [*map(call, encoders, values)]
+    except TypeError:
+        return None
     finally:
         NEEDS_EXACT_CLASSES.reset(token)
-    return data
