@@ -109,13 +109,14 @@ class RefusedCode(Enum):
     """
 
     UNSTORED_ATTRIBUTE = (
-        "{}. If it is a constant or a cache, write its name in capitals, or mark it as a ClassVar"
+        "{}. If it is a constant, write its name in capitals, or mark it as a ClassVar"
     )
     """A class has a mutable attribute that is neither a field nor a constant.
 
     An example is `cache = {}` in the class or in a plain mixin. It is not stored, so its changes
     would be lost at a restart. Annotate it to make it a field. A name in capitals, a `ClassVar` and
-    a `cached_property` count as constants.
+    a `cached_property` count as constants. In place of a cache, put `functools.cache` on the method
+    that computes its values.
     """
 
     CRON_WITH_SECONDS = (

@@ -13,6 +13,9 @@ from functools import cached_property, lru_cache, partial, wraps
 from types import FunctionType
 from typing import Any
 
+FOR_A_CACHE = "In place of a cache, put @functools.cache on the method that computes its values"
+"""The advice for an attribute that a query fills, and that is not meant to be stored."""
+
 _CACHED_FUNCTION: Any = type(lru_cache(0)(len))
 _SCOPE = "__scope__"
 
