@@ -46,6 +46,16 @@ def target(s3):
         yield opened
 
 
+def test_an_error_keeps_a_code_that_is_no_single_word(s3, target):
+    for code in "KMS.DisabledException", "Client.Invalid-Key":
+        s3.refusal = 400, error_body(code)
+
+        with pytest.raises(TargetUnavailableError) as caught:
+            target.create("first", b"x")
+
+        assert str(caught.value).endswith(f"400 Bad Request ({code})")
+
+
 def test_uploads_keep_their_checksum_after_a_passing_400(s3, target):
     target.create("first", b"x")
 

@@ -284,7 +284,7 @@ class ObjectStoreTarget:
         The body of an answer may repeat the request's credentials.
         """
         if status := re.search(r"status code: (\d{3}[\w ]*)", text):
-            code = re.search(r"<Code>(\w+)</Code>", text)
+            code = re.search(r"<Code>\s*([\w.:-]+)\s*</Code>", text)
             reason = f"the server answered {status[1]}" + (f" ({code[1]})" if code else "")
         else:
             causes = re.findall(r'(?:message|error): "(.*)"', text)[-1:]
