@@ -19,7 +19,7 @@ from etcd_machinery import members
 from peers_shop import cluster_of, selling
 from support.polling import until_async
 
-from dengine_sm._rpc import Channel, RpcError
+from dengine_sm._rpc import Channel, RpcError, Status
 from dengine_sm._rpc.etcd import pb
 
 MIB = 1 << 20
@@ -109,8 +109,27 @@ async def leave_free_pages(cluster, host):
     await cluster.call(host, pb.CompactionRequest(revision=written.header.revision, physical=True))
 
 
+@pytest.fixture
+def synced(monkeypatch):
+    """The paths that keepers sync after their defragmentations."""
+    paths = []
+    monkeypatch.setattr(quota, "sync_path", paths.append)
+    return paths
+
+
+async def test_the_folder_is_synced_also_if_the_answer_is_lost(tmp_path, synced):
+    async def call(*_):
+        assert synced == []
+        raise RpcError(Status.UNAVAILABLE, "connection lost")
+
+    with pytest.raises(RpcError):
+        await quota.defragment(SimpleNamespace(call=call), "host", tmp_path)
+
+    assert synced == [tmp_path / "etcd/member/snap"]
+
+
 @pytest.mark.slow
-async def test_keepers_take_turns_and_wait_for_a_missing_member(tmp_path, monkeypatch):
+async def test_keepers_take_turns_and_wait_for_a_missing_member(tmp_path, monkeypatch, synced):
     monkeypatch.setattr(shrinking, "_RETRY_S", 0)
     monkeypatch.setattr(quota, "free_bytes", lambda _: 1024 * MIB)
 
@@ -151,11 +170,14 @@ async def test_keepers_take_turns_and_wait_for_a_missing_member(tmp_path, monkey
                 await shrinker.shrink_if_due()
 
             assert cluster.defragmented == [*hosts]
+            assert len(synced) == len(hosts)
             assert all(size < 8 * MIB for size, _ in await sizes_of(cluster, hosts))
 
 
 @pytest.mark.slow
-async def test_a_full_member_waits_for_room_on_its_disk_and_then_recovers(tmp_path, monkeypatch):
+async def test_a_full_member_waits_for_room_on_its_disk_and_then_recovers(
+    tmp_path, monkeypatch, synced
+):
     disk = SimpleNamespace(free_bytes=8 * MIB)
     monkeypatch.setattr(quota, "free_bytes", lambda _: disk.free_bytes)
 
@@ -184,6 +206,7 @@ async def test_a_full_member_waits_for_room_on_its_disk_and_then_recovers(tmp_pa
             disk.free_bytes = 64 * MIB
             await until_async(accepts_writes)
             assert health.warning == ""
+            assert len(synced) == len(cluster.defragmented) > 0
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Iterable
 from contextlib import suppress
@@ -11,7 +12,9 @@ from typing import Any
 from dengine_sm._bundled.etcd import RpcError, pb
 from dengine_sm._bundled.files import free_bytes
 from dengine_sm.errors import DEngineError
+from dengine_sm.files import sync_path
 from dengine_sm_etcd._peers.cluster import Cluster
+from dengine_sm_etcd._peers.directory import Directory
 from dengine_sm_etcd._peers.rules import FileView, missing_disk_bytes
 
 RAISE_QUOTA = "raise quota_bytes in the URL of every host, and restart one keeper at a time"
@@ -65,7 +68,7 @@ class Quota:
 
         _require_disk(status, self._data)
         self._may_defragment = False
-        await self._cluster.call(self._host, pb.DefragmentRequest(), LONG_S)
+        await defragment(self._cluster, self._host, self._data)
         return await self._make_room()
 
     async def _make_room(self) -> bool:
@@ -111,7 +114,7 @@ async def make_room(
     if status.dbSize >= full_bytes:
         if data is not None:
             _require_disk(status, data)
-        await cluster.call(host, pb.DefragmentRequest(), LONG_S)
+        await defragment(cluster, host, data)
 
     # Clear the alarms of all members. Any member's alarm stops the writes of the whole cluster,
     # even if that member is down.
@@ -119,6 +122,24 @@ async def make_room(
         request = pb.AlarmRequest(action="DEACTIVATE", memberID=alarm.memberID, alarm="NOSPACE")
         await cluster.call(host, request)
     return True
+
+
+async def defragment(cluster: Cluster, host: str, data: Path | None) -> None:
+    """Defragment a member, and make its new file durable; `data` is as for `make_room`.
+
+    etcd renames the new file over the old one, but before 3.5.37, 3.6.18 and 3.7.5 it does not sync
+    their folder. A power loss could then bring back the old file, without the later writes.
+
+    Raises:
+        RpcError: the member does not answer.
+        OSError: the sync has failed.
+    """
+    try:
+        await cluster.call(host, pb.DefragmentRequest(), LONG_S)
+    finally:  # the member may have renamed the file although its answer is lost
+        if data is not None:
+            with suppress(FileNotFoundError):  # the keeper's next check notices a wiped disk
+                await asyncio.to_thread(sync_path, Directory(data).snap)
 
 
 def file_view(status: Any, data: Path) -> FileView:

@@ -16,7 +16,7 @@ from dengine_sm._bundled.etcd import RpcError, pb
 from dengine_sm_etcd._peers.cluster import Cluster
 from dengine_sm_etcd._peers.health import logger
 from dengine_sm_etcd._peers.options import PeersLogOptions
-from dengine_sm_etcd._peers.quota import LONG_S, file_view
+from dengine_sm_etcd._peers.quota import LONG_S, defragment, file_view
 from dengine_sm_etcd._peers.rules import are_all_healthy, should_shrink, shrink_wait_s
 
 _TURN_KEY = b"@peers/shrinking"
@@ -91,7 +91,7 @@ class Shrinker:
         await self._hand_over()
 
         began_s = time.monotonic()
-        await self._cluster.call(self._host, pb.DefragmentRequest(), LONG_S)
+        await defragment(self._cluster, self._host, self._data)
         took_s = time.monotonic() - began_s
 
         self._next_s = time.monotonic() + shrink_wait_s(took_s)
