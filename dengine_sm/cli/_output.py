@@ -133,5 +133,9 @@ def _flat(answer: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]
             yield from _flat(value, f"{prefix}{name}.")
         elif isinstance(value, list):  # such as the nodes of a shared log
             yield from ((prefix + name, item) for item in value)
+        elif isinstance(value, str):  # each line of an error with paragraphs gets its own row
+            first, *others = value.split("\n")
+            yield prefix + name, first
+            yield from (("", line) for line in others)
         else:
             yield prefix + name, value

@@ -14,6 +14,7 @@ from itertools import islice
 from pathlib import Path
 
 from dengine_sm._base.concurrency.frames import current_frames
+from dengine_sm._base.reporting.log_lines import HAS_LINES
 
 _POLL_S = 0.25
 _FIRST_REPORT_S = 2.0
@@ -94,6 +95,7 @@ class Watchdog:
                     seen[0],
                     took_s,
                     _stack_of(seen[1]),
+                    extra=HAS_LINES,
                 )
                 report_s *= 4
 

@@ -16,7 +16,8 @@ from support.tills import Mistyped, Till
 from support.urls import url as url
 from support.wallets import node_of, wallet
 
-from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, Rejected, connect
+from dengine_sm import ClientError, DEngineError, ProposalOutcomeUnknown, connect
+from dengine_sm.cli._systemd_and_logging import _TextFormatter
 from dengine_sm.node._commands import remedy as _remedy
 
 
@@ -105,7 +106,7 @@ def where(request, tmp_path, prompt_departures):  # noqa: F811 - the fixture
 
 
 def printed_lines(text):
-    return re.findall(r"(?m)^ +(?:if \(self.entry|raise Rejected).*\n", text)
+    return re.findall(r"(?m)^ +(?:from dengine_sm|if \(self.entry|raise Rejected).*\n", text)
 
 
 def test_the_printed_lines_reject_only_that_entry(where, caplog):
@@ -115,14 +116,19 @@ def test_the_printed_lines_reject_only_that_entry(where, caplog):
             till.execute(b"ten")
     assert_one_short_report(caplog.text)
     assert caplog.text.index("applies the command") < caplog.text.index("general check")
-    source = "def apply(self, command):\n{}    return Till.apply(self, command)"
-    exec(
-        source.format("".join(printed_lines(caplog.text))),
-        names := {"Till": Till, "Rejected": Rejected},
+    [report] = [record for record in caplog.records if record.levelno == logging.ERROR]
+    lines = printed_lines(caplog.text)
+    assert printed_lines(_TextFormatter().format(report)) == lines  # the log of `dengine-sm run`
+    source = (
+        "class Till(Till):\n"
+        "    def apply(self, command):\n"
+        f"{''.join(lines)}"
+        "        return super().apply(command)"
     )
+    exec(source, names := {"Till": Till, "__name__": __name__})
     caplog.clear()
 
-    with connect(type("Till", (Till,), {"apply": names["apply"]}), where) as till, till.serve():
+    with connect(names["Till"], where) as till, till.serve():
         assert (till.execute(b"1"), "dengine_sm_diverged 0" in till.metrics()) == (b"68", True)
         with pytest.raises(ClientError):
             till.execute(b"ten")
@@ -163,7 +169,7 @@ async def test_no_lines_are_printed_for_a_command_from_before_a_restore(tmp_path
     _remedy._REPORTED.clear()
     with pytest.raises(ValueError, match="ten"):
         await node.start()
-    assert len(printed_lines(caplog.text)) == 2 * 2
+    assert len(printed_lines(caplog.text)) == 2 * 3
 
 
 class PlainTill:
@@ -194,7 +200,7 @@ async def test_the_lines_name_the_entry_that_raised_not_one_that_apply_holds(tmp
         with pytest.raises(ProposalOutcomeUnknown):
             await node.propose_many([b"1", b"ten", b"2"])
 
-    assert "== (2, " in printed_lines(caplog.text)[0]
+    assert "== (2, " in printed_lines(caplog.text)[1]
     assert "--since 2 --until 2" in caplog.text
 
 
