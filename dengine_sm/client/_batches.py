@@ -55,7 +55,7 @@ class Batcher(Generic[A]):
         items = tuple(items)
         for item in items:
             if not isinstance(item, bytes):
-                raise TypeError(f"expected bytes, observed {item!r}")
+                raise TypeError(f"expected bytes, observed {item!r:.80}")
 
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Sequence[A]] = loop.create_future()
