@@ -48,6 +48,7 @@ _OF_HTTP = {
     "401": Status.UNAUTHENTICATED,
     "403": Status.PERMISSION_DENIED,
     "404": Status.UNIMPLEMENTED,
+    "413": Status.INVALID_ARGUMENT,  # gRPC says UNKNOWN, after which a session would retry
     **dict.fromkeys(("429", "502", "503", "504"), Status.UNAVAILABLE),
 }
 """The gRPC status for each HTTP status with which a proxy answers; any other gives UNKNOWN.

@@ -84,7 +84,7 @@ class WebCall(Call):
             parts.append(part)
             size += len(part)
             if size > self.connection.limits.message_bytes:
-                raise RpcError(Status.RESOURCE_EXHAUSTED, "the body is too large")
+                raise RpcError(Status.RESOURCE_EXHAUSTED, "the body is too large", is_lasting=True)
             # `async for` has stopped counting the part's memory, but `parts` still holds the part.
             if not self._hold(len(part)):
                 return
@@ -129,18 +129,28 @@ class WebCall(Call):
         self._finish(_frames.frame(_frames.DATA, END_STREAM, self.id))
 
     def refuse(self, error: RpcError) -> None:
-        """Answer with 503 and the error's text, or reset the stream if an answer has begun."""
+        """Answer with the error's text, or reset the stream if an answer has begun."""
         if self.is_closed:
             return
         if self._has_begun:
             self.connection.reset(self.id, ErrorCode.INTERNAL_ERROR)
             self.connection.close_stream(self)
             return
-        status, fields, body = _text(503, error.message)
+        status, fields, body = _text(_status_of(error), error.message)
         self._begin_with(status, fields)
         assert isinstance(body, bytes)
         self.connection.send(self, body)
         self._end(b"")
+
+
+def _status_of(error: RpcError) -> int:
+    """Return the HTTP status for a request that has ended without its handler's answer."""
+    match error:
+        case RpcError(status=Status.RESOURCE_EXHAUSTED, is_lasting=True):
+            return 413
+        case RpcError(status=Status.INTERNAL):
+            return 500
+    return 503
 
 
 class Http1Reader(asyncio.StreamReader):

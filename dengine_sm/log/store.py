@@ -35,6 +35,7 @@ __all__ = [
     "MissingLogError",
     "Place",
     "Record",
+    "RecordTooLargeError",
     "Space",
     "StoreFullError",
     "StoreUnavailableError",
@@ -74,6 +75,16 @@ class StoreFullError(CommitLogError):
     newest snapshot. A subclass for another limit sets this to False; the log then keeps its two
     newest snapshots. Retained history is kept in either case.
     """
+
+
+class RecordTooLargeError(CommitLogError):
+    """The log takes no record of this size, and stored nothing; a retry cannot help.
+
+    A store raises this error if its servers have a lower limit than `max_record_bytes`.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, is_lasting=True)
 
 
 class MissingLogError(CommitLogError):

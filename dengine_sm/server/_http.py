@@ -18,6 +18,8 @@ from dengine_sm.errors import (
     QueryError,
     UnsupportedError,
 )
+from dengine_sm.log.store import RecordTooLargeError
+from dengine_sm.node._replaced import ReplacedError
 from dengine_sm.server._key_value.errors import brief_text
 from dengine_sm.server._key_value.quota import Space, is_disk_full
 
@@ -134,8 +136,12 @@ def http_error(error: Exception) -> HttpError:
             return HttpError(403, "PermissionDenied", error.message)
         case RpcError(status=Status.RESOURCE_EXHAUSTED):
             return HttpError(429, "TooManyRequests", error.message)
+        case RecordTooLargeError():
+            return HttpError(413, "CommandTooLarge", error)
         case CommitLogError() if is_disk_full(error):
             return HttpError(507, "NoSpace", error)
+        case CommitLogError(is_lasting=True) if not isinstance(error, ReplacedError):
+            return HttpError(500, "LogRefused", error)
         case NotRunningError() | CommitLogError():
             return HttpError(503, "Unavailable", error)
         case ProposalOutcomeUnknown():

@@ -118,6 +118,8 @@ def deliver(message_id: str, email: str, number: int, body: str = "Enjoy the sho
 
 def status_of(error: Exception) -> int:
     """Return the HTTP status for a `Rejected`, a `ClientError` or a `CommitLogError`."""
+    if isinstance(error, ClientError | CommitLogError) and error.is_lasting:
+        return 500  # a retry cannot help
     if isinstance(error, ClientError | CommitLogError | DeployPending):
         return 503  # temporary, so the caller should retry
     if isinstance(error, IdempotencyKeyReused) and not error.outcome_known:

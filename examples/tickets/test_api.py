@@ -98,6 +98,17 @@ async def test_an_unreachable_log_is_temporary(
     assert (await book(client, "a")).status_code == 503
 
 
+async def test_a_lasting_refusal_is_not_temporary(
+    client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*args: object) -> NoReturn:
+        raise CommitLogError("the log denies the permission", is_lasting=True)
+
+    monkeypatch.setattr(type(api.shop), "once", fail)
+
+    assert (await book(client, "a")).status_code == 500
+
+
 async def test_pages_list_the_newest_tickets_first(client: httpx.AsyncClient) -> None:
     for seat in range(1, 26):
         await book(client, f"seat-{seat}", seat)

@@ -15,9 +15,10 @@ from log.embedded_logs import (
 )
 
 from dengine_sm._base.system.clock import LogClock, ManualClock
-from dengine_sm.errors import CommitLogError, DataLossError, NotRunningError
+from dengine_sm.errors import DataLossError, NotRunningError
 from dengine_sm.log._embedded import FileLog, check_log
 from dengine_sm.log._embedded.segments import HEADER, frames_in
+from dengine_sm.log.store import RecordTooLargeError
 
 PIECE_BYTES = 300
 
@@ -143,7 +144,7 @@ async def test_a_batch_above_the_limit_is_refused_for_good(log):
     await append(log, b"12", b"34")
     refusal = await try_append(log, b"12", b"345")
 
-    assert type(refusal) is CommitLogError
+    assert type(refusal) is RecordTooLargeError
     assert refusal.is_lasting
     assert stored(log.directory) == [b"12", b"34"]
 

@@ -34,6 +34,7 @@ async def test_http_statuses_become_those_of_grpc(tmp_path, monkeypatch):
         401: ("UNAUTHENTICATED", True),
         403: ("PERMISSION_DENIED", True),
         404: ("UNIMPLEMENTED", True),
+        413: ("INVALID_ARGUMENT", True),
         429: ("UNAVAILABLE", True),
         500: ("UNKNOWN", False),
         502: ("UNAVAILABLE", False),

@@ -30,10 +30,11 @@ _FAILURES = {
     "401": "The token or password is missing or wrong.",
     "403": "The user has no role for this call.",
     "409": "The application raised Rejected; nothing changed.",
-    "500": "The application has a bug, or the node's storage failed.",
+    "500": "The application has a bug, the node's storage failed, or the log refuses for good.",
     "503": "The node is unavailable; nothing changed. Retry, or use another node.",
 }
 _COMMAND_FAILURES = {
+    "413": "The request is too large; nothing changed.",
     "422": "The idempotency key was used for another command or other arguments.",
     "504": "The command may or may not be committed. Retry with the same idempotency key.",
     "507": "The quota is exceeded, or the disk is full; nothing changed.",

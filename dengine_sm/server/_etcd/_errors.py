@@ -17,7 +17,9 @@ from dengine_sm.errors import (
 from dengine_sm.kv import _results
 from dengine_sm.kv._commands import TOO_DEEP
 from dengine_sm.kv._users import NOT_LOGGED_IN
+from dengine_sm.log.store import RecordTooLargeError
 from dengine_sm.node import CutOffError
+from dengine_sm.node._replaced import ReplacedError
 from dengine_sm.server._key_value.quota import NO_SPACE_TEXT, is_disk_full
 
 _REASONS = {
@@ -59,8 +61,12 @@ def refusal(problem: Exception) -> RpcError | None:
             return rejection(_results.COMPACTED if is_compacted else _results.FUTURE_REVISION)
         case NotRunningError():
             return error(Status.UNAVAILABLE, "server stopped")
+        case RecordTooLargeError():
+            return rejection(_results.TOO_LARGE)
         case CommitLogError() if is_disk_full(problem):
             return RpcError(Status.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)
+        case CommitLogError(is_lasting=True) if not isinstance(problem, ReplacedError):
+            return RpcError(Status.FAILED_PRECONDITION, str(problem), is_lasting=True)
         case CommitLogError() | CutOffError():
             return error(Status.UNAVAILABLE, "no leader")
         case ProposalOutcomeUnknown():

@@ -20,6 +20,7 @@ from dengine_sm.errors import (
     ServerError,
     UnsupportedError,
 )
+from dengine_sm.log.store import RecordTooLargeError
 from dengine_sm.node import CutOffError
 
 logger = logging.getLogger("dengine_sm.server")
@@ -38,7 +39,7 @@ def status_for(call: str, error: Exception) -> Status:
     match error:
         case RpcError():
             return error.status
-        case InvalidRequestError():
+        case InvalidRequestError() | RecordTooLargeError():
             return Status.INVALID_ARGUMENT
         case NotRunningError() | CommitLogError():
             return Status.FAILED_PRECONDITION

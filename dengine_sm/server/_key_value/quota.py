@@ -22,6 +22,7 @@ from dengine_sm.errors import CommitLogError
 from dengine_sm.kv import CompareAndSwap, GrantLease, InSession, Put, Transaction
 from dengine_sm.kv._commands import Command
 from dengine_sm.kv._reads import operations_in
+from dengine_sm.log.store import StoreFullError
 from dengine_sm.node import Node
 
 NOSPACE = 1
@@ -34,12 +35,15 @@ logger = logging.getLogger("dengine_sm.server")
 
 
 def is_disk_full(problem: BaseException | None) -> bool:
-    """Tell whether the log refused a command because its disk is full."""
+    """Tell whether the log refused a command because its disk or its store is full."""
     if not isinstance(problem, CommitLogError):
         return False
-    while problem is not None and getattr(problem, "errno", None) not in _FULL:
+
+    while problem is not None:
+        if isinstance(problem, StoreFullError) or getattr(problem, "errno", None) in _FULL:
+            return True
         problem = problem.__cause__
-    return problem is not None
+    return False
 
 
 def adds_data(command: Command) -> bool:
