@@ -1,6 +1,7 @@
 """One host's wrong clock ends nothing early, and a key's TTL counts the downtime of a cluster."""
 
 import asyncio
+import re
 from contextlib import suppress
 from datetime import timedelta
 
@@ -335,6 +336,35 @@ async def test_clocks_behind_the_newest_entry_have_no_say(cluster):
     await join(cluster, -DAY_S)
 
     assert await errors_of(*cluster.hosts) == [0, 0, 0]
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@scenario
+async def test_two_right_clocks_overrule_a_wrong_one_that_has_written_first(cluster):
+    wrong = await join(cluster, 7200)
+    assert await errors_of(wrong) == [7200]
+
+    right = [await join(cluster), await join(cluster)]
+    await asyncio.sleep(2)
+
+    assert await errors_of(*cluster.hosts) == [0, 0, 0]
+    assert [await problem_of(host) for host in right] == ["", ""]
+    assert "2:00:00 ahead" in await problem_of(wrong)
+    warning = (await right[0].call(Node.describe_log))["warning"]
+    assert re.fullmatch(r"the clock of simulated/a-\w+ is 2:00:00 ahead", warning)
+
+
+@pytest.mark.usefixtures("without_a_server_clock")
+@scenario
+async def test_two_slow_clocks_of_three_make_a_timer_late(cluster):
+    right = await join(cluster)
+    held_s = await right.execute("hold", 20)
+    await join(cluster, -100)
+    await join(cluster, -100)
+
+    await asyncio.sleep(130)
+
+    assert await right.query("ended") == [pytest.approx(held_s + 120, abs=1)]
 
 
 @scenario
