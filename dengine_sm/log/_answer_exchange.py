@@ -11,10 +11,11 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 
 from dengine_sm._base.concurrency.ticks import until_tick
+from dengine_sm._base.defaults import is_given
 from dengine_sm.log._answer_comparison import AnswerComparison, Told
 from dengine_sm.log._answer_votes import Vote, Votes
 from dengine_sm.log._appender import Appender
@@ -126,6 +127,15 @@ class AnswerExchange:
     async def vote(self, own: Told, *disputed: Told) -> None:
         """Append this host's vote, and return when this node has read it back."""
         await self._follower.tell(pack_votes([own, *disputed]))
+
+    def name_host(self, name: str) -> None:
+        """Let disputes call this host by its `[node] name`, unless that is everyone's default."""
+        self._membership.host_name = name if is_given(name) else ""
+
+    @property
+    def host_names(self) -> Mapping[str, str]:
+        """The `[node] name` of each host that has announced one, by the name of its node."""
+        return self._follower.decoder.host_names
 
     def show_difference(self, difference: str) -> None:
         """Report in the status of every host that this host has won a vote."""

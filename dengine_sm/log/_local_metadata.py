@@ -17,6 +17,8 @@ import re
 import secrets
 import socket
 import zlib
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from struct import Struct
@@ -48,6 +50,19 @@ def readable(node: str) -> str:
     return re.sub(
         r"/cache-[0-9a-f]{20}-(visitor-)?", lambda match: "/script-" if match[1] else "/", node
     )
+
+
+def shown_names(nodes: Iterable[str], host_names: Mapping[str, str]) -> dict[str, str]:
+    """Return what a message calls each of some nodes: its `[node] name`, if the log has that.
+
+    The node's own name is added where several of these hosts have the same `[node] name`.
+    """
+    names = {node: host_names.get(node) or readable(node) for node in nodes}
+    counts = Counter(names.values())
+    return {
+        node: name if counts[name] == 1 else f"{name} ({readable(node)})"
+        for node, name in names.items()
+    }
 
 
 class LocalMetadata:

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dengine_sm._base.format_names import is_built_in, newest_built_in
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.errors import StateDivergenceError
+from dengine_sm.log._local_metadata import shown_names
 
 CHECKSUM_BYTES = 32
 
@@ -39,14 +40,17 @@ def comparable(checksum: bytes, told: Mapping[str, bytes]) -> list[bytes]:
     return [other for other in told.values() if (bool(other), other[CHECKSUM_BYTES:]) == kind]
 
 
-def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
+def divergence_in(
+    checksums: Mapping[LogId, Mapping[str, bytes]], host_names: Mapping[str, str]
+) -> str:
     """Describe how the nodes' snapshots differed at the last comparison; empty if they did not."""
     for log_id, told in sorted(checksums.items(), reverse=True):
         peers = {
             node: comparable(checksum, told) for node, checksum in sorted(told.items()) if checksum
         }
         if differing_nodes := [node for node, theirs in peers.items() if len({*theirs}) > 1]:
-            listed = ", ".join(f"{node} {told[node].hex()[:12]}" for node in differing_nodes)
+            shown = shown_names(differing_nodes, host_names)
+            listed = ", ".join(f"{shown[node]} {told[node].hex()[:12]}" for node in differing_nodes)
             return f"the replicas have diverged: their checksums at {log_id} are {listed}"
         if any(len(theirs) > 1 for theirs in peers.values()):
             break
@@ -54,7 +58,13 @@ def divergence_in(checksums: Mapping[LogId, Mapping[str, bytes]]) -> str:
 
 
 def require_agreement(
-    node: str, checksum: bytes, told: Mapping[str, bytes], log_id: LogId, *, is_last: bool
+    node: str,
+    checksum: bytes,
+    told: Mapping[str, bytes],
+    log_id: LogId,
+    host_names: Mapping[str, str],
+    *,
+    is_last: bool,
 ) -> None:
     """Raise `StateDivergenceError` if this node's snapshot checksum is outvoted.
 
@@ -69,7 +79,8 @@ def require_agreement(
     if not (is_outvoted or is_final_tie):
         return
 
-    listed = ", ".join(f"{name} {reported.hex()[:12]}" for name, reported in sorted(told.items()))
+    shown = shown_names({node, *told}, host_names)
+    listed = ", ".join(f"{shown[other]} {told[other].hex()[:12]}" for other in sorted(told))
     advice = "No state has a majority, so"
     if is_outvoted:
         advice = (
@@ -78,7 +89,7 @@ def require_agreement(
         )
 
     raise StateDivergenceError(
-        f"the state of this node ({node}) at {log_id} has diverged from the others: its "
+        f"the state of this node ({shown[node]}) at {log_id} has diverged from the others: its "
         f"snapshot has checksum {checksum.hex()[:12]}, observed {listed}. Its data "
         f"directory may be the only right copy. {advice} fix the cause, and begin a new log "
         "from the right node's directory with 'dengine-sm cluster seed'",
