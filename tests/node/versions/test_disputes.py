@@ -20,6 +20,7 @@ from dengine_sm.log.store import Record, StoreUnavailableError
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Role
 from dengine_sm.node._state.data_directory import DIVERGED
+from dengine_sm.node._versions import refusals
 from dengine_sm.node._versions.state_answers import STATE_ANSWERS
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -66,6 +67,37 @@ def decide_late(node):
         return await other_nodes()
 
     log.other_nodes = slowly
+
+
+def vote_late(node):
+    """Make a host neither begin nor join a vote for half a minute."""
+    exchange = core_of(node).manager.exchange
+    vote = exchange.vote
+
+    async def slowly(*votes):
+        await asyncio.sleep(30)
+        await vote(*votes)
+
+    exchange.vote = slowly
+
+
+@pytest.mark.parametrize(
+    ("host_names", "expected"),
+    [
+        ({"x/1": "a", "x/2": "b", "x/3": "c"}, "a and b against c, where this node is a"),
+        ({"x/1": "a", "x/2": ""}, "a and x/2 against x/3, where this node is a"),
+        ({"x/1": "a", "x/3": "a"}, "a (x/1) and x/2 against a (x/3), where this node is a (x/1)"),
+    ],
+    ids=["named", "unnamed or of 0.15.0", "namesakes"],
+)
+def test_a_dispute_names_the_hosts(host_names, expected):
+    own, *others = (
+        Told(1, 1, 7, True, "x/1"),
+        Told(1, 1, 7, True, "x/2"),
+        Told(1, 1, 8, True, "x/3"),
+    )
+
+    assert refusals.dispute(own, others, host_names).endswith(f"differently: {expected}")
 
 
 def test_a_chunk_ends_at_a_vote():
@@ -268,6 +300,19 @@ async def test_an_edited_client_has_no_vote_and_stops_only_itself(hosts):
         await client.wait_stopped()
     assert (hosts.told(), hosts.told("votes/1")) == ([(1, 1)], [])
     assert (await host.propose(b"1")).value == b"99"
+
+
+@pytest.mark.slow
+async def test_a_client_awaits_the_vote_that_ends_a_tie(hosts):
+    wrong, right, late = [await hosts.start(*one) for one in (("a", Dearer), ("b",), ("c",))]
+    client = await hosts.start("client", Till, CLIENT)
+    vote_late(late)
+    await client.propose(b"100")
+
+    await exchange(wrong)
+    await outvoted(wrong)
+
+    assert [(await node.propose(b"1")).value for node in (right, client)] == [b"99"] * 2
 
 
 @pytest.mark.slow
