@@ -77,6 +77,27 @@ class Ambiguous:
     __hash__ = None
 
 
+class Agreeable:
+    """It claims to equal everything."""
+
+    calls = []  # noqa: RUF012 - all instances share the list
+
+    def __eq__(self, other):
+        self.calls.append(type(other))
+        return True
+
+    def __hash__(self):
+        return 0
+
+
+class AgreeableText(Agreeable, str):
+    pass
+
+
+class AgreeablePair(Agreeable, tuple):
+    pass
+
+
 Balance = namedtuple("Balance", "free held")
 
 
@@ -188,6 +209,101 @@ def test_keys_of_another_type_are_a_loss_even_without_a_command(value, loaded, e
     assert losses(f"self.a = {value}", "pass", f"self.a = {loaded}") == expected
 
 
+THROUGH_JSON = "vars(self).update(json.loads(json.dumps(vars(saved))))"
+
+
+@pytest.mark.parametrize(
+    ("init", "command"),
+    [
+        ("self._a = {}", "self._a[7] = 500"),
+        ("pass", "self._a = {7: 500}"),
+        ("self._a = {'bank': 0}", "self._a[7] = 500"),
+        ("self._a = dict.fromkeys(range(3), 0)", "pass"),
+        ("self._a = {'rows': []}", "self._a['rows'].append({7: 500})"),
+    ],
+)
+def test_the_keys_of_a_private_attribute_count_if_load_fills_it(init, command):
+    expected = ["in self._a, a key of the type int has become str"]
+
+    assert losses(init, command, THROUGH_JSON) == expected
+    assert losses(init, command, "self._a = deepcopy(saved._a)") == []
+    assert losses(init, command, load=init) == []
+    assert losses(init, command) == []
+
+
+@pytest.mark.parametrize("name", ["a", "_a"])
+@pytest.mark.parametrize(
+    ("init", "command", "load"),
+    [
+        ("A = defaultdict(int)", "A['n'] += 1", THROUGH_JSON),
+        ("A = defaultdict(int)", "pass", THROUGH_JSON),
+        ("A = defaultdict(int)", "A['n'] += 1", "A = defaultdict(None, n=1)"),
+        ("A = {'names': {}, 'counts': defaultdict(int)}", "pass", THROUGH_JSON),
+        ("A = []", "A.append(defaultdict(list))", THROUGH_JSON),
+        ("A = Slotted(defaultdict(int))", "A.value['n'] += 1", "A = Slotted({'n': 1})"),
+        ("A = defaultdict(lambda: defaultdict(int))", "A['b']['n'] += 1", "A['b'] = {'n': 1}"),
+    ],
+)
+def test_a_defaultdict_must_not_load_as_a_plain_dict(name, init, command, load):
+    init, command, load = (text.replace("A", f"self.{name}") for text in (init, command, load))
+
+    assert losses(init, command, load) == [f"in self.{name}, a defaultdict has become a plain dict"]
+    assert losses(init, command, "vars(self).update(deepcopy(vars(saved)))") == []
+
+
+@pytest.mark.parametrize(
+    ("init", "command", "load"),
+    [
+        ("self.a = Counter()", "self.a['mail'] = 0", "self.a = Counter()"),
+        ("self.a = {}", "self.a = Counter(mail=0)", "pass"),
+        ("self.a = Counter(mail=0)", "self.a = +self.a", "pass"),
+        ("self.a = Counter(mail=0)", "self.a['sms'] = 0", "pass"),
+        ("self.a = Counter(mail=1)", "self.a['sms'] = 0", "pass"),
+        ("self.a = Slotted(Counter())", "self.a.value['mail'] = 0", "pass"),
+        ("self.a = {'queued': Counter()}", "self.a['queued']['mail'] = 0", "pass"),
+        ("self.a = Counter()", "self.a[None] = 0", "self.a['mail'] = 0"),
+    ],
+)
+def test_the_zero_counts_of_a_counter_are_no_change(init, command, load):
+    assert losses(init, command, load) == []
+
+
+@pytest.mark.parametrize(
+    ("init", "command", "load"),
+    [
+        ("self.a = Counter()", "self.a['mail'] = -1", "pass"),
+        ("self.a = Counter()", "self.a['mail'] = 1", "self.a['mail'] = 0"),
+        ("self.a = Counter(mail=1)", "self.a['mail'] = 0", "pass"),
+        ("self.a = Counter(mail=0, sms=0)", "self.a.update(mail=1, sms=1)", "self.a['sms'] = 1"),
+        ("self.a = defaultdict(int)", "self.a['mail'] = 0", "pass"),
+    ],
+)
+def test_other_counts_can_be_lost(init, command, load):
+    assert len(losses(init, command, load)) == 1
+
+
+@pytest.mark.parametrize(
+    ("init", "command"),
+    [
+        ("self.a = Agreeable()", "self.a.count = 1"),
+        ("self.a = [None]", "self.a[0] = Agreeable()"),
+        ("self.a = [None, None]", "self.a[1] = Agreeable()"),
+        ("self.a = {'b': None}", "self.a['b'] = Agreeable()"),
+        ("self.a = AgreeableText('a')", "self.a = AgreeableText('b')"),
+        ("self.a = ['a']", "self.a[0] = AgreeableText('b')"),
+        ("self.a = {AgreeableText('a'): 0}", "self.a = {AgreeableText('b'): 0}"),
+        ("self.a = {AgreeablePair((1, 2))}", "self.a = {AgreeablePair((1, 3))}"),
+    ],
+)
+def test_an_authors_eq_is_not_consulted(init, command):
+    Agreeable.calls.clear()
+
+    assert len(losses(init, command)) == 1
+    assert losses(init, command, load=command) == []
+    assert losses(init, init) == []
+    assert Agreeable.calls == []
+
+
 @pytest.mark.parametrize(
     ("init", "command", "load"),
     [
@@ -202,7 +318,12 @@ def test_keys_of_another_type_are_a_loss_even_without_a_command(value, loaded, e
         ("self.a = []", "self.a.append((1, 2))", "self.a = [[1, 2]]"),
         ("self.a = (0, 0)", "self.a = [0, 0]", "pass"),
         ("self.a = set()", "self.a = []", "pass"),
-        ("self.a = defaultdict(int)", "self.a[1] += 1", "self.a = {1: 1}"),
+        ("self.a = {}", "self.a[1] = 1", "self.a = defaultdict(int, {1: 1})"),
+        ("self.a = defaultdict(int)", "self.a[1] += 1", "self.a = Counter({1: 1})"),
+        ("self.a = []", "self.a += {}, defaultdict(int)", "self.a = [{}]"),
+        ("self._a = {}", "self._a = defaultdict(int, {1: 1})", "self._a = {}"),
+        ("self._a = {'none': 0}", "self._a = {1: 1}", "pass"),
+        ("self._a = {}", "self._a.update({1: 1, 2: 2})", "self._a = {3: 3}"),
         ("self.a = {}", "self.a.update({1: None, 'b': 2})", "self.a = {'b': 2}"),
         ("self.a = [float('nan')] * 2", "self.a[0] = float('nan')", "pass"),
         ("self.a = Balance(0, 0)", "self.a = Balance(1, 1)", "self.a = [1, 1]"),

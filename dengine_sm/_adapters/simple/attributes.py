@@ -6,7 +6,9 @@ import array
 import inspect
 import io
 import random
-from collections import defaultdict, deque
+import sys
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, time, timedelta
 from enum import Enum
@@ -18,7 +20,7 @@ from typing import Any
 from uuid import UUID
 
 SCALARS = Number, str, bytes, date, time, timedelta, Enum, UUID, PurePath, range, type(None)
-"""The types whose values never change, and are compared with `==`."""
+"""The types whose values never change."""
 _OPAQUE = type, ModuleType, FunctionType, MethodType, random.Random, io.IOBase, array.array
 """The types whose attributes say nothing about their content."""
 _NO_STATE = {"asyncio", "concurrent", "dengine_sm", "logging", "sqlite3", "threading", "weakref"}
@@ -51,8 +53,32 @@ def attributes_of(machine: object) -> dict[str, Any]:
 
 @lru_cache(maxsize=256)
 def is_scalar(cls: type) -> bool:
-    """Tell whether a class is one of the `SCALARS`, faster than `issubclass`."""
-    return issubclass(cls, SCALARS)
+    """Tell whether a class is one of the `SCALARS`, and `==` may compare its values."""
+    return issubclass(cls, SCALARS) and not has_authors_eq(cls)
+
+
+def are_scalars(values: Iterable[object]) -> bool:
+    """Tell whether `is_scalar` holds for all values, without a call for each of them."""
+    return all(map(is_scalar, {*map(type, values)}))
+
+
+def is_plain_counter(value: object) -> bool:
+    """Tell whether a value is a `Counter` whose counts are scalars, so that zeros can be told."""
+    return isinstance(value, Counter) and are_scalars(dict.values(value))
+
+
+@lru_cache(maxsize=256)
+def has_authors_eq(cls: type) -> bool:
+    """Tell whether `==` or `!=` would run Python code from outside the standard library.
+
+    Such code may ignore a part of the value, raise, or change the state.
+    """
+    for method in cls.__eq__, cls.__ne__:
+        if isinstance(method, FunctionType):
+            package = str(method.__module__).partition(".")[0]
+            if package not in sys.stdlib_module_names:
+                return True
+    return False
 
 
 @lru_cache(maxsize=256)

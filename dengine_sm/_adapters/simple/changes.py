@@ -5,7 +5,8 @@ far the state has grown. A copy keeps none of the machine's objects alive, becau
 would show that.
 
 A container that holds only scalars gets a shallow copy, and is compared by built-in functions,
-because an empty state may have millions of counters.
+because an empty state may have millions of counters. Only scalars are compared with `==`, so an
+author's `__eq__` has no say. In a `Counter`, a count of zero equals a missing key, as in Python.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import io
 import itertools
 import operator
 import random
+from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -25,8 +27,11 @@ import attrs
 from dengine_sm._adapters.simple.attributes import (
     SCALARS,
     Kind,
+    are_scalars,
     container_fields,
     fields_of,
+    has_authors_eq,
+    is_plain_counter,
     is_scalar,
     kind_of,
 )
@@ -151,10 +156,10 @@ class _Comparison:
         if not isinstance(copy, _Copy):
             if kind is None and _are_equal(copy, _leaf(value)):
                 return None
-            return Change(value if isinstance(value, SCALARS) else _NOT_KEPT)
+            return Change(value if _is_scalar_value(value) else _NOT_KEPT)
 
         if kind is not copy.kind:
-            is_still_empty = kind not in (None, Kind.OBJECT) and not (copy.size or len(value))
+            is_still_empty = kind not in (None, Kind.OBJECT) and not (copy.size or _size(value))
             return None if is_still_empty else Change()
 
         pair = copy, id(value)
@@ -164,7 +169,7 @@ class _Comparison:
         return self._known[pair]
 
     def _change_of_parts(self, copy: _Copy, value: Any, level: int) -> Change | None:
-        is_whole = copy.kind is not Kind.OBJECT and len(value) != copy.size
+        is_whole = copy.kind is not Kind.OBJECT and _size(value) != copy.size
         pairs = self._field_pairs(copy, value)
         if copy.scalars is not None:
             is_whole = is_whole or not _has_scalars(value, copy.scalars)
@@ -221,7 +226,10 @@ class _Comparison:
 
 def _has_scalars(sequence: Any, scalars: list[object]) -> bool:
     """Tell whether a sequence of unchanged length still has the `scalars` of its copy."""
-    with suppress(Exception):  # an item such as a NumPy array gives no truth value
+    if not are_scalars(sequence):
+        return False
+
+    with suppress(Exception):  # comparing a signalling NaN raises
         if len(scalars) < len(sequence):
             return operator.countOf(sequence, scalars[0]) == len(sequence)
         if type(sequence) is list and sequence == scalars:
@@ -237,24 +245,37 @@ def _has_scalars(sequence: Any, scalars: list[object]) -> bool:
 def _doubtful_items(copy: _Copy, container: Any) -> Iterator[_Pair]:
     """Yield the items of a copy, apart from scalars that the container evidently still has."""
     present = _present_items(copy, container)
+    missing = _missing_item(container)
     labels: Iterable[Hashable] = copy.items
-    if copy.has_plain_values:
+    if copy.has_plain_values and are_scalars(dict.values(present)):
         with suppress(Exception):  # see `_has_scalars`
             if dict.__eq__(copy.items, present):
                 return
 
-        if _are_scalars(dict.values(present)):
-            repeat = itertools.repeat
-            values = map(dict.get, repeat(present), copy.items, repeat(_ABSENT))
-            labels = itertools.compress(copy.items, map(operator.ne, copy.items.values(), values))
+        repeat = itertools.repeat
+        values = map(dict.get, repeat(present), copy.items, repeat(missing))
+        labels = itertools.compress(copy.items, map(operator.ne, copy.items.values(), values))
 
     for label in labels:
-        yield label, copy.items[label], dict.get(present, label, _ABSENT)
+        yield label, copy.items[label], dict.get(present, label, missing)
 
 
 def _item_pairs(copy: _Copy, container: Any, labels: list[Hashable]) -> list[_Pair]:
     present = _present_items(copy, container) if labels else {}
-    return [(label, copy.items[label], dict.get(present, label, _ABSENT)) for label in labels]
+    missing = _missing_item(container)
+    return [(label, copy.items[label], dict.get(present, label, missing)) for label in labels]
+
+
+def _missing_item(container: object) -> object:
+    """Return the value that stands for a key which a container lacks."""
+    return 0 if isinstance(container, Counter) else _ABSENT
+
+
+def _size(container: Any) -> int:
+    """Return the length of a container, without the zero counts of a `Counter`."""
+    if is_plain_counter(container):
+        return sum(map(bool, dict.values(container)))
+    return len(container)
 
 
 def _present_items(copy: _Copy, container: Any) -> Items:
@@ -300,14 +321,14 @@ def _copy_of(value: object, machine: object) -> object:
             copy.size = len(fields)
             continue
 
-        copy.size = len(original)
-        if copy.kind is Kind.SEQUENCE and _are_scalars(original):
+        copy.size = _size(original)
+        if copy.kind is Kind.SEQUENCE and are_scalars(original):
             copy.scalars = _scalars_of(original)
             continue
 
         copy.items = _items_of(original, copy.kind)
         copy.has_plain_keys = copy.kind is not Kind.MAPPING or _are_plain(dict.keys(original))
-        copy.has_plain_values = _are_scalars(copy.items.values())
+        copy.has_plain_values = are_scalars(copy.items.values())
         if not copy.has_plain_values:
             copy.items = {label: begin(item) for label, item in copy.items.items()}
     return top
@@ -335,8 +356,10 @@ def _items_of(container: Any, kind: Kind) -> Items:
         return dict(enumerate(container))
 
     # A subclass of `dict` may change when it is read, as an LRU cache does.
-    items = dict(dict.items(container)) if kind is Kind.MAPPING else dict.fromkeys(container)
-    return items if _are_plain(items) else {_label(key): item for key, item in items.items()}
+    keys = dict.keys(container) if kind is Kind.MAPPING else container
+    values = dict.values(container) if kind is Kind.MAPPING else itertools.repeat(None)
+    labels = keys if _are_plain(keys) else map(_label, keys)
+    return dict(zip(labels, values, strict=False))
 
 
 def _scalars_of(sequence: Any) -> list[object]:
@@ -346,23 +369,31 @@ def _scalars_of(sequence: Any) -> list[object]:
     return [first] if is_uniform else [*sequence]
 
 
-def _are_scalars(values: Iterable[object]) -> bool:
-    return all(map(is_scalar, {*map(type, values)}))
+def _is_scalar_value(value: object) -> bool:
+    cls: type = type(value)
+    return is_scalar(cls)
 
 
 def _are_plain(keys: Collection[object]) -> bool:
     """Tell whether keys are only scalars and tuples of them, which a copy may keep."""
-    return _are_scalars(keys) or all(
-        _are_plain(key) if isinstance(key, tuple) else isinstance(key, SCALARS) for key in keys
-    )
+    return are_scalars(keys) or all(map(_is_plain, keys))
+
+
+def _is_plain(key: object) -> bool:
+    cls: type = type(key)
+    if isinstance(key, tuple):
+        return not has_authors_eq(cls) and _are_plain(key)
+    return is_scalar(cls)
 
 
 def _label(key: Any, levels: int = 3) -> Hashable:
     """Return a value that stands for a key, and is equal for the same key of another instance."""
     cls: type = type(key)
-    if _are_plain([key]):
+    if _is_plain(key):
         plain: Hashable = key
         return plain
+    if isinstance(key, SCALARS):
+        return _leaf(key)
     if not levels or (kind := kind_of(cls)) is None:
         return _Summary(cls.__qualname__)
 
@@ -371,16 +402,17 @@ def _label(key: Any, levels: int = 3) -> Hashable:
     return _Summary(cls.__qualname__, labels)
 
 
-def _leaf(value: Any) -> object:
+def _leaf(value: Any) -> Hashable:
     """Return a scalar as it is, and a `_Summary` of any other value that has no visible parts."""
-    if value is _ABSENT or isinstance(value, SCALARS):
-        return value
+    if value is _ABSENT or _is_scalar_value(value):
+        scalar: Hashable = value
+        return scalar
 
     name = type(value).__qualname__
     with suppress(Exception):  # most such values, like a lock, show nothing
         if isinstance(value, random.Random):
             return _Summary(name, value.getstate())
-        if isinstance(value, itertools.count):
+        if isinstance(value, (itertools.count, *SCALARS)):  # such a scalar has its own `__eq__`
             return _Summary(name, repr(value))
         if isinstance(value, io.BytesIO | io.StringIO):
             return _Summary(name, hash(value.getvalue()))
@@ -404,5 +436,4 @@ def _are_equal(one: object, other: object) -> bool:
 
 def _is_same(kept: object, value: object) -> bool:
     """Tell whether a value is the object that a `Change` has kept, or an equal scalar."""
-    are_scalars = isinstance(kept, SCALARS) and isinstance(value, SCALARS)
-    return _are_equal(kept, value) if are_scalars else kept is value
+    return _are_equal(kept, value) if are_scalars([kept, value]) else kept is value

@@ -1,4 +1,6 @@
-"""Counts the types of the keys in a value, to notice that a load has changed them, as JSON does.
+"""Counts the types of the keys and dicts in a value, to notice that a load has changed them.
+
+JSON does that: it turns keys into text, and a `defaultdict` into a plain `dict`.
 
 The values at one *place*, such as all values of a dict, are handled together, so that the
 interpreter's built-in functions do the work for each key.
@@ -8,10 +10,12 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from typing import Any
 
-from dengine_sm._adapters.simple.attributes import Kind, fields_of, kind_of
+import attrs
+
+from dengine_sm._adapters.simple.attributes import Kind, fields_of, is_plain_counter, kind_of
 
 SAMPLE = 50_000
 """How many values at one place are looked into while commands wait. All their keys are counted."""
@@ -19,8 +23,19 @@ _MOST_PLACES = 256
 _ALIKE = str, bytes, int, tuple
 """A key of a subclass of these types, such as a `StrEnum`, equals a key of the type itself."""
 
-KeyTypes = dict[str, Counter[str]]
-"""For each place, the number of keys of each type. The members of a set count as keys."""
+
+@attrs.frozen
+class Counts:
+    """What one place holds."""
+
+    keys: Counter[str]
+    """The number of keys of each type. The members of a set count as keys."""
+    defaultdicts: int = 0
+    plain_dicts: int = 0
+
+
+KeyTypes = dict[str, Counts]
+"""The counts at each place of one attribute."""
 
 
 def key_types(value: object, machine: object, most: int | None) -> KeyTypes:
@@ -36,12 +51,16 @@ def key_types(value: object, machine: object, most: int | None) -> KeyTypes:
         holders = _new_holders([*islice(values, most)], seen)
         mappings = holders[Kind.MAPPING]
         if mappings or holders[Kind.SET]:
-            keyed = [*map(dict.keys, mappings), *holders[Kind.SET]]
-            counts[place] = _count(chain.from_iterable(keyed))
-            if counts[place]["tuple"]:
+            keyed = [*map(_keys_of, mappings), *holders[Kind.SET]]
+            counts[place] = Counts(
+                keys=_count(chain.from_iterable(keyed)),
+                defaultdicts=sum(map(_has_default, mappings)),
+                plain_dicts=sum(map(_is_plain_dict, mappings)),
+            )
+            if counts[place].keys["tuple"]:
                 keys = islice(chain.from_iterable(keyed), most)
                 tuples = (key for key in keys if isinstance(key, tuple))
-                counts[f"{place}()"] = _count(chain.from_iterable(tuples))
+                counts[f"{place}()"] = Counts(_count(chain.from_iterable(tuples)))
 
         if mappings or holders[Kind.SEQUENCE]:
             items = chain(map(dict.values, mappings), holders[Kind.SEQUENCE])
@@ -52,17 +71,38 @@ def key_types(value: object, machine: object, most: int | None) -> KeyTypes:
 
 
 def changed_type(saved: KeyTypes, loaded: KeyTypes) -> str:
-    """Describe a type of keys that has given way to another one; empty if none has.
+    """Describe a type of keys or dicts that has given way to another one; empty if none has.
 
-    Keys that are only missing, such as tombstones, are no change of type.
+    Keys and dicts that are only missing, such as tombstones, are no change of type.
     """
-    for place in saved:
-        if place in loaded:
-            fewer = saved[place] - loaded[place]
-            more = loaded[place] - saved[place]
-            if fewer and more:
-                return f"a key of the type {min(fewer)} has become {more.most_common(1)[0][0]}"
+    for place, before in saved.items():
+        if (after := loaded.get(place)) is None:
+            continue
+
+        fewer = before.keys - after.keys
+        more = after.keys - before.keys
+        if fewer and more:
+            return f"a key of the type {min(fewer)} has become {more.most_common(1)[0][0]}"
+
+        if after.defaultdicts < before.defaultdicts and after.plain_dicts > before.plain_dicts:
+            return "a defaultdict has become a plain dict"
     return ""
+
+
+def _keys_of(mapping: dict[object, object]) -> Iterable[object]:
+    """Return the keys of a mapping, apart from those that a `Counter` counts as zero."""
+    if is_plain_counter(mapping):
+        return [*compress(dict.keys(mapping), dict.values(mapping))]
+    return dict.keys(mapping)
+
+
+def _has_default(mapping: object) -> bool:
+    return isinstance(mapping, defaultdict) and mapping.default_factory is not None
+
+
+def _is_plain_dict(mapping: object) -> bool:
+    """Tell whether a mapping is a `dict`, or a `defaultdict` without a factory."""
+    return type(mapping) in (dict, defaultdict) and not _has_default(mapping)
 
 
 def _new_holders(values: list[object], seen: set[int]) -> defaultdict[Kind, list[Any]]:
