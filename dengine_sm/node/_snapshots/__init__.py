@@ -5,6 +5,7 @@ schedule.py       asks that function while the node serves, and takes the snapsh
 at_stop.py        asks that function when the node of a custom machine stops
 snapshotter.py    takes and publishes a snapshot, also at a snapshot mark of a shared log
 trial_install.py  tests that a custom machine can load the snapshot that it has just written
+install_check.py  the verdict of that test, which the conformance kit shares
 turns.py          lets the hosts of a custom machine take snapshots one at a time
 newest.py         remembers the newest snapshot in the data directory
 retention.py      deletes the snapshots and log entries that are no longer retained

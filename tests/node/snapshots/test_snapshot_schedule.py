@@ -234,7 +234,8 @@ async def test_a_bug_in_the_machine_does_not_prevent_a_handover(start, script, c
 
     await core_of(node).snapshot_schedule.shorten_replay()
 
-    assert "no snapshot was taken, the log is kept: ZeroDivisionError" in caplog.text
+    assert "no snapshot was taken, the log is kept" in caplog.text
+    assert "raised ZeroDivisionError" in caplog.text
 
 
 # Stops
