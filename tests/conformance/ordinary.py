@@ -281,11 +281,7 @@ class SavesOnePage(Shelf):
 
 
 class Careless(Shelf):
-    """Keeps every clause, but has three likely mistakes."""
-
-    def put(self, name, count):
-        self.last = name
-        super().put(name, count)
+    """Keeps every clause, but has two likely mistakes."""
 
     def take(self, name, count):
         self.orders += 1

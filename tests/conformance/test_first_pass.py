@@ -101,6 +101,28 @@ def pytest_runtest_makereport(item):
     return report
 """
 
+RARELY_DISCARDED = """
+class Total:
+    snapshot_format = "total/1"
+
+    def __init__(self):
+        self.total = 0
+        self.is_large = False
+
+    def apply(self, command):
+        self.total += 1
+        self.is_large = self.total > 100
+
+    def query(self, query):
+        return b"%d" % self.total
+
+    def save(self, path):
+        path.write_text(str(self.total))
+
+    def load(self, path):
+        self.total = int(path.read_text())
+"""
+
 
 @pytest.fixture
 def first_pass(tmp_path, fork_server):
@@ -144,10 +166,20 @@ def test_a_clause_that_is_left_out_hides_no_other_mistake(first_pass):
 
 
 @pytest.mark.slow
+def test_a_snapshot_that_a_node_discards_in_a_rare_state_fails_snap_2(tmp_path):
+    (tmp_path / "rare.py").write_text(RARELY_DISCARDED)
+
+    finished, _ = kit("rare:Total --command 1 --query total", tmp_path, "snap_2")
+
+    assert finished.returncode == 1
+    assert "a node discards the snapshot" in finished.stdout
+    assert "self.is_large has changed" in finished.stdout
+
+
+@pytest.mark.slow
 def test_what_breaks_no_clause_gets_a_warning(first_pass):
     warnings = {clause: what for clause, (what, _) in first_pass("Careless").warnings.items()}
 
-    assert warnings["SNAP-2"].startswith("self.last has changed, but loads as")
     assert warnings["APPLY-5"].endswith("has another result if earlier commands were rejected")
     assert re.search(r"b'all' raises ZeroDivisionError: .*ordinary.py:\d+", warnings["READ-5"])
 

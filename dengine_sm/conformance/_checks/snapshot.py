@@ -23,6 +23,7 @@ from dengine_sm.conformance._checks import (
     reloads,
     size_checks,
     small_methods,
+    trial_installs,
     upgrades,
 )
 from dengine_sm.conformance._engine import faults as engine_faults
@@ -130,6 +131,10 @@ class SnapshotChecks:
         difference, such as those in SQLite, get an eighth of the probes. Further histories with
         reloads take all names from a pool of four or five, so that the items relate to each other.
 
+        **The node's test.** A custom machine also gets the test by which a node discards a
+        snapshot: after each example, after each short history, and after an upgrade. Whatever a
+        node would discard there fails, even if no answer differs.
+
         **Spellings.** In short histories with reloads, one command spells a value of the examples
         differently: in another case, with leading zeros, with spaces around it, without its
         punctuation, or as a text in place of a number. The machine may reject that command, or take
@@ -164,6 +169,9 @@ class SnapshotChecks:
         # The large state is skipped after a finding, since a short history is easier to understand.
         if not trial.findings and not trial.is_only_an_engine:
             size_checks.renew_a_large_state(trial)
+        # This comes last, because a wrong answer shows an author more than a lost attribute does.
+        if not trial.findings:
+            trial_installs.try_short_histories(trial)
         # Random histories may have no key that expires after the snapshot, so add one.
         if trial.is_key_value:
             expiring = encode_command(Put(b"a", b"1", 10))

@@ -155,13 +155,3 @@ class Replicas:
         if self._unique is not None:
             machines = self.steady.machine, self.others[name].machine
             self._case.history += shown_changes(*machines, f"after {reload}", self._unique)
-
-
-def lost_attributes(saved: Driver, loaded: Driver) -> str:
-    """Describe up to three attributes that were lost between a machine and one that loaded it.
-
-    A node would discard that snapshot. The text is empty if none was lost. The machines must be
-    written with `save` and `load`, as a `SimpleStateMachine` is.
-    """
-    runner = loaded.machine.runner
-    return "; ".join(runner.thread.call(lambda: runner.losses(saved.machine.runner))[:3])

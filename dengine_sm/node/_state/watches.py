@@ -21,11 +21,17 @@ from dengine_sm.plugins._loader.source import MachineSource
 
 
 async def watch_empty(source: MachineSource, machine: StateMachine) -> None:
-    """Begin to watch a machine that has just started with the empty state."""
+    """Begin to watch a node's machine that has just started with the empty state."""
+    if not source.is_one_instance:
+        await begin_watch(machine, source.survives)
+
+
+async def begin_watch(machine: StateMachine, survives: Survives) -> None:
+    """Begin to watch an empty machine, if it is of the kind that this module watches."""
     if isinstance(machine, Adapter) or not traits_of(machine).is_versioned_by_node:
         return
 
-    if source.survives is Survives.NOTHING and not source.is_one_instance:
+    if survives is Survives.NOTHING:
         with suppress(TypeError):  # a class with slots may allow no weak reference
             weakref.finalize(machine, WATCHES.pop, id(machine), None).atexit = False
             WATCHES[id(machine)] = await in_thread(Watch, machine)
