@@ -589,26 +589,26 @@ class Careful:
 class StaysAbortedAfterAnOverdraft(custom.Bank):
     """Rejects the next valid command too, within the same millisecond: a brief trace."""
 
-    is_aborted, elapsed_ms = False, 0
+    _is_aborted, _elapsed_ms = False, 0
 
     async def apply_chunk(self, chunk):
-        self.times = (entry.elapsed_ms for entry in chunk)
+        self._times = (entry.elapsed_ms for entry in chunk)
         return await super().apply_chunk(chunk)
 
     def outcome(self, accounts, data):
-        before, self.elapsed_ms = self.elapsed_ms, next(self.times)
-        self.is_aborted &= before == self.elapsed_ms
+        before, self._elapsed_ms = self._elapsed_ms, next(self._times)
+        self._is_aborted &= before == self._elapsed_ms
         return super().outcome(accounts, data)
 
     def execute(self, accounts, command):
-        if self.is_aborted:
+        if self._is_aborted:
             super().execute(dict(accounts), command)
-            self.is_aborted = False
+            self._is_aborted = False
             raise custom.RefusedError
         super().execute(accounts, command)
 
     def is_balance(self, balance):
-        self.is_aborted |= -6 < balance < 0
+        self._is_aborted |= -6 < balance < 0
         return super().is_balance(balance)
 
 

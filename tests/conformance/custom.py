@@ -386,11 +386,11 @@ class BindsTooManyParameters(Bank):
 
 class LosesAnAccountWhenItCompacts(Bank):
     clause, finding = "APPLY-4", "after many chunks"
-    chunks = 0
+    _chunks = 0
 
     async def apply_chunk(self, chunk):
-        self.chunks += 1
-        if self.chunks % 1024 == 0 and self.len() > 100:
+        self._chunks += 1
+        if self._chunks % 1024 == 0 and self.len() > 100:
             self.now()[1].popitem()
         return await super().apply_chunk(chunk)
 
