@@ -108,7 +108,7 @@ def to_log(
         _note(data_dir, reason, log=identity, end=last_index, origin=origin, checksum=checksum)
 
         new_log, _ = unopened_log(config, scratch / TEMPORARY_NAME / "log")
-        run_in_new_loop(seed_log(new_log, snapshot, data_dir))
+        run_in_new_loop(seed_log(new_log, snapshot))
         with on_servers(config, scratch, may_be_filling=True) as log:
             _verify_seed(log, checksum, snapshot)
 

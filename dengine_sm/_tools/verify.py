@@ -60,7 +60,7 @@ class Installer:
                 text = other_machine("the snapshot", format, self.source.name, readable[0])
                 raise ConfigError(text)
 
-        require_options(self.source, snapshot.options)
+        require_options(self.source, snapshot.header.options)
         with scratch_for(self.source) as scratch:
             try:
                 asyncio.run(try_install(self.source, snapshot, scratch / "trial"))

@@ -11,6 +11,7 @@ These modules are used with every log:
 _envelopes.py           the envelope that puts a custom machine's command into a session
 _version_entries.py     the entry that changes the version of a custom machine
 _retention.py           how many snapshots are kept, given the limits on the history
+_elapsed.py             the elapsed time at which a new log goes on after a directory's data
 _stored_retention.py    the limits that a data directory was last given
 _answer_comparison.py   the checksums of a custom machine's answers, and their comparison
 _answer_votes.py        the votes of hosts whose answers have differed

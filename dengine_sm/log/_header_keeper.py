@@ -7,7 +7,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from dengine_sm._base.option_names import NotedOptions
+from dengine_sm._base.format_names import is_built_in
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log import _header
@@ -28,6 +29,7 @@ from dengine_sm.log._records import (
 from dengine_sm.log._store_client import StoreClient
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place, Record
+from dengine_sm.snapshots._header import BackupHeader
 
 SEEDED_NS = 1
 """The time at which a seed's retention counts as set, so that any host's setting replaces it."""
@@ -49,10 +51,8 @@ class HeaderKeeper:
         self._appender = appender
         self._follower = follower
         self.header: Header | None = None
-        self.seeded_options = NotedOptions()
-        """The options that the snapshot of `seed` was written with."""
-        self.seeded_retention = Retention()
-        """The retention of the data that `seed` gives the log."""
+        self.seeded = BackupHeader()
+        """What the snapshot of `seed` takes along from its old log."""
 
     async def enter(self, machine: _header.MachineDescription) -> None:
         """Check that the log holds the data of `machine`, and append a header if the log has none.
@@ -107,7 +107,8 @@ class HeaderKeeper:
         """Give a new log its header and its first snapshot."""
         store = self._client.store
         manifest = self._client.manifest
-        start = Position(0, metadata.last_included.index)
+        # Every node sets its clock to the position at which it begins to read.
+        start = Position(0, metadata.last_included.index, elapsed_ms=self.seeded.elapsed_ms)
         name = _header.name_in(metadata.format) or _header.UNNAMED
         header = Header(name, _header.place_of(store), Origin.SEED)
         if not self._follower.published and await self._is_unused(header):
@@ -118,12 +119,7 @@ class HeaderKeeper:
             uploaded = await manifest.upload(metadata, directory, start)
             if await self._is_unused(header):
                 await self._appender.store("state", pack_header(header))
-                if self.seeded_options:
-                    note = StandingNote(0, self.seeded_options)
-                    await self._appender.store("state", pack_standing("", note))
-                if self.seeded_retention.set_ns:
-                    await self._appender.store("state", pack_retention("", self.seeded_retention))
-
+                await self._store_notes_of_seed(metadata.format)
                 if await manifest.commit(uploaded, only_as_first=True):
                     return
 
@@ -131,6 +127,16 @@ class HeaderKeeper:
         raise CommitLogError(
             f"{store.name} is in use; expected a new one. Name another in the URL or [log.options]"
         )
+
+    async def _store_notes_of_seed(self, format: str) -> None:
+        options = self.seeded.options
+        if options and not is_built_in(format):
+            await self._appender.store("state", pack_standing("", StandingNote(0, options)))
+
+        limits = self.seeded.retention
+        if limits != HistorySection():
+            retention = Retention(SEEDED_NS, limits.max_age_s, limits.max_bytes)
+            await self._appender.store("state", pack_retention("", retention))
 
     async def _is_unused(self, own: Header) -> bool:
         """Tell whether the shared log is still new, so that `seed` may fill it with a snapshot.

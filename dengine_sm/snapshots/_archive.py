@@ -26,6 +26,7 @@ from dengine_sm.snapshots._checksums import (
 from dengine_sm.snapshots._crc import Crc32, Hashed
 from dengine_sm.snapshots._metadata import content_of
 from dengine_sm.snapshots._published import own_files
+from dengine_sm.snapshots._stream import ByteStream
 
 _LEAST_OPEN_FILES = 16
 """`send_files` may keep at least this many files open, whatever limit the system reports."""
@@ -39,26 +40,10 @@ grows with the square of their number.
 """
 
 
-class ByteStream(Protocol):
-    """A source of bytes from which a snapshot's archive is read, such as a file."""
-
-    def read(self, size: int, /) -> bytes:
-        """Return at most `size` bytes, or empty bytes at the end of the stream."""
-        ...
-
-
 class _Hash(Protocol):
     def update(self, data: bytes, /) -> None: ...
 
     def digest(self) -> bytes: ...
-
-
-def read_exactly(stream: ByteStream, size: int) -> bytes:
-    """Read `size` bytes; fewer only at the end of the stream."""
-    data = b""
-    while len(data) < size and (more := stream.read(size - len(data))):
-        data += more
-    return data
 
 
 def send_files(directory: Path, *, checksum: bytes | None = None) -> Iterator[bytes]:

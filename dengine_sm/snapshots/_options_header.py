@@ -13,7 +13,7 @@ from contextlib import suppress
 from dengine_sm._base.codec import decode, encode
 from dengine_sm._base.option_names import NotedOptions, options_from
 from dengine_sm.errors import SnapshotCorruptionError
-from dengine_sm.snapshots._archive import ByteStream, read_exactly
+from dengine_sm.snapshots._stream import ByteStream, read_exactly
 
 _PREFIX = "dengine-sm options "
 _CRC_BYTES = 4

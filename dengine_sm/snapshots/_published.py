@@ -6,7 +6,6 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.option_names import NotedOptions
 from dengine_sm._base.system.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError, StorageError
@@ -19,6 +18,7 @@ from dengine_sm.snapshots._checksums import (
     digest_of,
     mismatch,
 )
+from dengine_sm.snapshots._header import BackupHeader
 from dengine_sm.snapshots._metadata import content_of
 
 
@@ -29,8 +29,8 @@ class PublishedSnapshot:
     metadata: SnapshotMetadata
     directory: Path
     size_bytes: int
-    options: NotedOptions = attrs.field(factory=NotedOptions, kw_only=True)
-    """The options that the state was written with, if the snapshot comes from a backup file."""
+    header: BackupHeader = attrs.field(factory=BackupHeader, kw_only=True)
+    """What the snapshot takes along into a new log; empty in a node's own `SnapshotStore`."""
 
     def files(self) -> list[Path]:
         """Return the snapshot's files, without any that other programs have added."""

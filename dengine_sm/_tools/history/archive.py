@@ -14,7 +14,7 @@ import attrs
 from dengine_sm._base.format_names import check_known
 from dengine_sm._base.system.scratch import temporary_directory
 from dengine_sm._tools.history import bolt
-from dengine_sm._tools.history.compression import Resumed, decompressed
+from dengine_sm._tools.history.compression import decompressed
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import SnapshotError
 from dengine_sm.files import storage_errors
@@ -26,7 +26,8 @@ from dengine_sm.snapshots import (
     receive_files,
     verify_archive,
 )
-from dengine_sm.snapshots._options_header import split_options
+from dengine_sm.snapshots._header import split_header
+from dengine_sm.snapshots._stream import Resumed
 
 logger = logging.getLogger("dengine_sm.snapshots")
 
@@ -35,12 +36,12 @@ class _Backup(Resumed):
     """Wraps a backup's stream, decompresses it, and detects its format from the first bytes.
 
     `read` returns those bytes again, so the caller gets the stream from its start. It leaves out
-    only a header with the names of options.
+    only the backup's header.
     """
 
     def __init__(self, stream: ByteStream) -> None:
         content = decompressed(stream)
-        self.options, head = split_options(content)
+        self.header, head = split_header(content)
         super().__init__(head, content)
 
         # A tar archive begins with a file's name, padded with zeros, so it may begin with "DSNP".
@@ -101,7 +102,7 @@ def unpack_backup(stream: ByteStream, directory: Path) -> PublishedSnapshot:
     for loss in losses:
         logger.warning("%s", loss)
 
-    return attrs.evolve(store.publish(snapshot_dir, metadata), options=backup.options)
+    return attrs.evolve(store.publish(snapshot_dir, metadata), header=backup.header)
 
 
 def _convert_etcd(backup: _Backup, directory: Path) -> tuple[SnapshotMetadata, list[str]]:

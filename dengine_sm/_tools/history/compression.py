@@ -12,7 +12,7 @@ from typing import IO, cast
 
 from dengine_sm.errors import SnapshotCorruptionError, SnapshotError
 from dengine_sm.snapshots import ByteStream
-from dengine_sm.snapshots._archive import read_exactly
+from dengine_sm.snapshots._stream import Resumed, read_exactly
 
 FREE_BYTES = 256 << 20
 """A compressed backup may unpack to this size, plus `MOST_RATIO` times its own size."""
@@ -45,23 +45,6 @@ _PIECE_BYTES = 1 << 20
 _TAR_MAGIC = b"ustar"
 _TAR_MAGIC_AT = 257
 _ADVICE = "decompress it first, into a file or a pipe"
-
-
-class Resumed:
-    """A stream that returns the bytes `head`, which were already read, and then the rest."""
-
-    def __init__(self, head: bytes, rest: ByteStream) -> None:
-        self._head = head
-        self._rest = rest
-        self.position = 0
-
-    def read(self, size: int, /) -> bytes:
-        """Return at most `size` bytes; the result is empty at the end of the stream."""
-        head = self._head[:size]
-        self._head = self._head[size:]
-        data = head + self._rest.read(size - len(head))
-        self.position += len(data)
-        return data
 
 
 def decompressed(stream: ByteStream) -> ByteStream:

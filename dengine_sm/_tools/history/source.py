@@ -23,9 +23,11 @@ from dengine_sm._base.text.points_in_time import Moment, shown
 from dengine_sm._tools.history.archive import open_backup, unpack_backup
 from dengine_sm._tools.history.tail import tail_of
 from dengine_sm.backup import TargetUnavailableError
+from dengine_sm.config import HistorySection
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ConfigError, DEngineError, SnapshotError, StorageError
+from dengine_sm.log._elapsed import elapsed_after
 from dengine_sm.log._embedded import Tail, first_id, segment_paths, time_at
 from dengine_sm.log._version_entries import first_change
 from dengine_sm.log.contract import PurgedError
@@ -33,6 +35,7 @@ from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.formats import stored_formats
 from dengine_sm.node._state.noted_options import options_in
 from dengine_sm.snapshots import PublishedSnapshot, SnapshotStore
+from dengine_sm.snapshots._header import BackupHeader
 
 OLDEST = Moment(-1)
 """Stands for the beginning of the retained history."""
@@ -78,7 +81,10 @@ class Source(Protocol):
         """Return the time of the entry `start`; if unknown, the time of the next entry, or 0."""
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
-        """Return the verified snapshot that ends at the log id `start`; None for `ZERO`."""
+        """Return the verified snapshot that ends at the log id `start`; None for `ZERO`.
+
+        Its header has the elapsed time of that entry.
+        """
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after the log id `start`, at least all that were acknowledged."""
@@ -407,9 +413,13 @@ class InDirectory:
 
     def snapshot(self, start: LogId) -> PublishedSnapshot | None:
         """Verify and return the snapshot that ends at the log id `start`; None if there is none."""
-        if snapshot := self._snapshots.get(start):
-            snapshot.verify()
-        return snapshot
+        snapshot = self._snapshots.get(start)
+        if snapshot is None:
+            return None
+
+        snapshot.verify()
+        header = BackupHeader(elapsed_ms=elapsed_after(self.path, start))
+        return attrs.evolve(snapshot, header=header)
 
     def blocks(self, start: LogId) -> Iterator[EntryBlock]:
         """Yield the entries after the log id `start`; `is_copied` decides up to which entry."""
@@ -466,4 +476,8 @@ class InBackup:
 
     def options_at(self, index: int) -> NotedOptions:
         """Return the options that the backup has noted."""
-        return self._snapshot.options
+        return self._snapshot.header.options
+
+    def retention(self) -> HistorySection:
+        """Return the retention that the backup has noted."""
+        return self._snapshot.header.retention

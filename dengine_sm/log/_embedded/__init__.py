@@ -6,7 +6,13 @@
 # ruff: noqa: F401 - every import is an export
 
 from dengine_sm.log._embedded.reader import SyncedEnd, Tail
-from dengine_sm.log._embedded.recovery import check_log, read_sound, recover
+from dengine_sm.log._embedded.recovery import (
+    check_log,
+    elapsed_at,
+    last_readable,
+    read_sound,
+    recover,
+)
 from dengine_sm.log._embedded.segments import (
     check_version,
     create_log,

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from dengine_sm._base.codec import decode_prefix
 from dengine_sm._base.system.platform import sync
-from dengine_sm._base.system.shortage import is_shortage
+from dengine_sm._base.system.shortage import is_shortage, suppress_unless_shortage
 from dengine_sm.contract import LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
@@ -174,3 +174,40 @@ def read_sound(directory: Path, needed: int = 1) -> Iterator[EntryBlock]:
             if is_shortage(exc):
                 raise
             return
+
+
+def elapsed_at(directory: Path, index: int) -> int | None:
+    """Return the elapsed time of the entry at `index`; None if it is purged, damaged or lost.
+
+    The time of the entry just before the log's first is known too.
+    """
+    paths = segment_paths(directory)
+    following = bisect_right(paths, directory / f"{index + 1:020}.log")
+    if not following:
+        return None
+
+    with suppress_unless_shortage(StorageError):
+        segment = read_header(paths[following - 1])
+        if segment.before.index == index:
+            return segment.times[1]
+        for block in read_segment(segment, index):
+            return block.times[0][1]
+    return None
+
+
+def last_readable(directory: Path) -> tuple[LogId, tuple[int, int]] | None:
+    """Return the id and the times of the newest entry that a damaged log shows; None without one.
+
+    Unlike `read_sound`, this looks beyond the damage in older files.
+    """
+    end = None
+    for path in reversed(segment_paths(directory)):
+        with suppress_unless_shortage(StorageError):
+            segment = read_header(path)
+            end = segment.before, segment.times
+            for block in read_segment(segment, segment.first_index):
+                end = block.last_id, block.times[-1]
+
+        if end is not None:
+            break
+    return end

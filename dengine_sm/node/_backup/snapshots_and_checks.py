@@ -10,12 +10,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 import attrs
 
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import SnapshotError, StorageError
+from dengine_sm.log._elapsed import elapsed_after
 from dengine_sm.log._embedded import time_at
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.node._backup import expiry, layout
@@ -26,6 +28,7 @@ from dengine_sm.node._backup.retries import RetryingTarget
 from dengine_sm.node._backup.rounds import Rounds
 from dengine_sm.node._backup.writer import BranchWriter, taken_over
 from dengine_sm.snapshots import PublishedSnapshot, send_files, verify_archive
+from dengine_sm.snapshots._header import BackupHeader, pack_header
 
 SNAPSHOT_AGE_S = 5 * 86400
 """A backup gets a new snapshot when its newest snapshot is this old. So a restore of the newest
@@ -117,8 +120,12 @@ class Keeper:
         with suppress(PurgedError, StorageError):  # the log may be purged meanwhile
             time_ms = time_at(self._log, last.index)
 
+        # A manifest cannot have the elapsed time, because 0.15.0 refuses an unknown field there.
+        header = BackupHeader(elapsed_ms=elapsed_after(self._log.parent, last))
+        archive = chain([pack_header(header)], send_files(snapshot.directory))
+
         prefix = layout.new_parts_prefix(self._number, last.index)
-        for count, content in enumerate(_in_parts(send_files(snapshot.directory)), 1):
+        for count, content in enumerate(_in_parts(archive), 1):
             layout.write_object(target, layout.part_name(prefix, count - 1), content)
 
         parts = Parts(prefix, count)

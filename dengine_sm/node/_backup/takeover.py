@@ -169,11 +169,11 @@ class Takeover:
         least_name = layout.closing_name(number, self._backup.catalog.listings[number].reach)
         return any(name >= least_name for name in layout.list_closings(self._target, number))
 
-    def copy(self, data_dir: Path, start: LogId, time_ms: int) -> Path:
+    def copy(self, data_dir: Path, start: LogId, times: tuple[int, int]) -> Path:
         """Build and return a throwaway data directory in which to rehearse the node's start.
 
         It gets the snapshot that was downloaded into `data_dir`, and the backup's log after
-        `start`.
+        the entry `start`, which has the given `times`.
         """
         directory = self._scratch / "trial"
         for path in SnapshotStore(data_dir / "snapshots").paths() if start.index else ():
@@ -181,7 +181,7 @@ class Takeover:
             copy.mkdir(0o700, parents=True)
             for file in path.iterdir():
                 shutil.copyfile(file, copy / file.name)
-        create_log(directory / "log", start, (time_ms, 0), self._backup.blocks(start))
+        create_log(directory / "log", start, times, self._backup.blocks(start))
         return directory
 
     def run(
@@ -206,7 +206,7 @@ class Takeover:
         name = self._target.name
         stored = self._backup.format
         logger.warning("%s: is empty, so it is restored from %s", data_dir, name)
-        time_ms = self._fetch_snapshot(data_dir / "snapshots")
+        self._fetch_snapshot(data_dir / "snapshots")
         periods = earlier_options.periods_from(self.settings().get(earlier_options.SETTING))
         earlier_options.write_periods(data_dir, periods)
         fence = 0
@@ -217,7 +217,7 @@ class Takeover:
             yield from self._blocks()
             accept(self._first_format or stored)
             if rehearse:
-                rehearse(self.copy(data_dir, start, time_ms))
+                rehearse(self.copy(data_dir, start, start_times))
             yield from self._news()  # the old instance keeps serving meanwhile
             fence = self._backup.numbers[-1] + 1
             self._open_branch(fence, note.owner)
@@ -225,10 +225,11 @@ class Takeover:
             if self._wait_for_writer():
                 yield from self._news()
             if (rise := rise_for(stored)) and not self._is_handed_over():
-                yield rise.entry_after(self._last, max(self._times, (time_ms, 0)))
+                yield rise.entry_after(self._last, self._times)
 
         start = self._last
-        create_log(data_dir / "log", start, (time_ms, 0), blocks())
+        start_times = self._times
+        create_log(data_dir / "log", start, start_times, blocks())
         if not is_built_in(stored) and start != self._last:
             self._fetch_last_snapshot(data_dir / "snapshots", start)
 
@@ -335,12 +336,8 @@ class Takeover:
             text = f"{self._target.name}: another instance is taking it over; try again"
             raise ExpiredError(text) from exc
 
-    def _fetch_snapshot(self, directory: Path) -> int:
-        """Download the backup's newest undamaged snapshot into `directory`.
-
-        The result is the snapshot's time in milliseconds since 1970, or 0 if the restore begins
-        with the empty state.
-        """
+    def _fetch_snapshot(self, directory: Path) -> None:
+        """Download the backup's newest undamaged snapshot into `directory`, if it has any."""
         starts = self._backup.starts()
         for start in reversed(starts):
             try:
@@ -350,17 +347,18 @@ class Takeover:
                 if self._backup.omits_old_branches:  # an earlier branch may have a good snapshot
                     self._backup.omits_old_branches = False
                     self._backup.refresh()
-                    return self._fetch_snapshot(directory)
+                    self._fetch_snapshot(directory)
+                    return
                 if start == starts[0]:
                     raise
                 logger.warning("trying an older snapshot: %s", exc)
 
         if snapshot is None:
-            return 0
+            return
 
         self._last = snapshot.metadata.last_included
+        self._times = self._backup.time_at(start), snapshot.header.elapsed_ms
         self._first_format = snapshot.metadata.format
-        return self._backup.time_at(start)
 
     def _blocks(self) -> Iterator[EntryBlock]:
         is_custom = not is_built_in(self._backup.format)

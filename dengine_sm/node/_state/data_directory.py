@@ -13,6 +13,7 @@ STATES         the state directories that a node created; it deletes no others
 .state-checksums   likewise, on a shared log; see `_versions/state_answers.py`
 .options       which options of a plugin were set; see `noted_options.py`
 .earlier-options   which were set before; see `node/_backup/earlier_options.py`
+.elapsed       a custom machine's elapsed time at the last start or stop; see `log/_elapsed.py`
 .last-copy     keeps a cache from expiring; see `_start/cache_expiry.py`
 .connect/      has the retention; see `log/_stored_retention.py`
 state-<n>/     private to the state machine
@@ -75,6 +76,7 @@ from dengine_sm.files import (
     write_file,
 )
 from dengine_sm.log import _stored_retention
+from dengine_sm.log._elapsed import ELAPSED
 from dengine_sm.log._embedded import is_unfinished, segment_paths
 from dengine_sm.node._backup import earlier_options
 from dengine_sm.node._backup.ownership import NOTE_FILE, restore_command
@@ -173,7 +175,7 @@ class DataDirectory:
             # This is decided under the lock, because another node may have filled the directory.
             self.is_new = self.is_empty()
             if self.is_new:  # `rm -r DATA/*` skips names that begin with a dot
-                for name in (OPTIONS, earlier_options.FILE):
+                for name in (OPTIONS, earlier_options.FILE, ELAPSED):
                     (self.path / name).unlink(missing_ok=True)
 
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
@@ -597,7 +599,7 @@ def hand_to_owner(data_dir: Path) -> None:
     names = ["LOCK", "STATE", "STATES", ".backup", "log", "log/SYNCED", f"log/{digits}.log"]
     names += ["snapshots", f"snapshots/{digits}-{digits}", f"snapshots/{digits}-{digits}/*"]
     names += [_stored_retention.FOLDER, *_stored_retention.FILES]
-    for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS, earlier_options.FILE):
+    for pattern in (*names, ANSWERS, STATE_ANSWERS, OPTIONS, earlier_options.FILE, ELAPSED):
         for path in data_dir.glob(pattern):
             if not path.lstat().st_uid:
                 with storage_errors(path, "change the owner"):
