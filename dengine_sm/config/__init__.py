@@ -88,10 +88,11 @@ class NodeSection:
     """Run the tasks of a `Machine`; turn it off on a copy of production data."""
 
     accept_replay_until: int = attrs.field(default=0, validator=ge(0))
-    """Accept a custom state machine's replay up to this log index, although its answers differ.
+    """Accept a custom state machine's replay up to this log index, although it is in doubt.
 
-    Set it only to the index that a refused start prints. The replayed state then replaces the one
-    that callers have seen. `connect` and every command also read its variable.
+    A replay is in doubt if its answers differ, or if it takes the place of a snapshot that the code
+    cannot load. Set it only to the index that a refused start prints. The replayed state then
+    replaces the one that callers have seen. `connect` and every command also read its variable.
     """
 
 

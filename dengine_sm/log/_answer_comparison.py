@@ -82,6 +82,8 @@ class AnswerComparison:
         self._on_compared = on_compared
         self._first = 1
         self.last = 0
+        self.heard_to = 0
+        """The highest log index that a host's checksum covers, of all that `hear` has got."""
         self._words = bytearray()
         self._waiting: list[tuple[int, Told]] = []
         """A heap of the hosts' checksums for entries that this node has not applied yet, ordered by
@@ -126,6 +128,7 @@ class AnswerComparison:
         The comparison is skipped if this node lacks the checksums of the first of those answers, or
         if only one of the two hosts has included the answers' values.
         """
+        self.heard_to = max(self.heard_to, told.last)
         if told.last <= self.last:
             self._compare(told)
         else:

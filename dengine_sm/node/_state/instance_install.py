@@ -4,14 +4,12 @@ The snapshots of a class get a trial install in a second machine. An instance ha
 its first install of real data is the one that fills it.
 
 The sign is a `len()` of 0, together with a second snapshot that is smaller. That is no proof,
-because an emptied state may have been saved with tombstones or free pages. So the node replays its
-log if that is whole, and otherwise looks for proof with the commands that the log still has.
+because an emptied state may have been saved with tombstones or free pages. So the node looks for
+proof with the commands that the log still has, and otherwise reports its doubt to `rebuild.py`.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Awaitable, Callable
 from contextlib import aclosing, suppress
 from pathlib import Path
 
@@ -39,22 +37,17 @@ from dengine_sm.snapshots._checksums import METADATA
 _MOST_COMMANDS = 1000
 """How many commands of the log are tried, to get a state that is not empty."""
 
-logger = logging.getLogger("dengine_sm.node")
 
-
-async def require_effect(
-    machine: StateMachine,
-    snapshot: PublishedSnapshot,
-    log: CommitLog,
-    may_replay: Callable[[], Awaitable[bool]],
-) -> None:
-    """Check an instance that has just installed a snapshot; log an error if doubt remains.
+async def doubt_about_install(
+    machine: StateMachine, snapshot: PublishedSnapshot, log: CommitLog
+) -> str:
+    """Check an instance that has just installed a snapshot; return any doubt that remains.
 
     Raises:
-        SnapshotError: the install has no effect, or it may have none and the log can replace it.
+        SnapshotError: the install has no effect.
     """
     if not await _seems_emptier(machine, snapshot):
-        return
+        return ""
 
     method = "apply_snapshot_from_file"
     text = (
@@ -62,8 +55,6 @@ async def require_effect(
         f"snapshot. Make {method}{defined_at(machine, method)} restore the state (SNAP-2), and "
         "give the node the class instead of an instance, so that it tests each snapshot"
     )
-    if await may_replay():
-        raise SnapshotError(text, path=snapshot.directory)
 
     has_effect = None
     if entries := await _sample_of(log, as_machine_sees(snapshot.metadata).format):
@@ -73,8 +64,7 @@ async def require_effect(
         await _empty(machine)
         await install_into(machine, snapshot.metadata, snapshot.directory)
 
-    if has_effect is None:
-        logger.error("the state may be lost, so stop the node unless it was empty: %s", text)
+    return "" if has_effect else text
 
 
 async def _seems_emptier(machine: StateMachine, snapshot: PublishedSnapshot) -> bool:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from conformance.stores import Unsynced
-from support.wallets import Wallet, node_of, total, wallet
+from support.wallets import Wallet, accepted_index, crash, node_of, total, wallet
 
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DataLossError, SnapshotError, StorageFormatError
@@ -27,43 +27,63 @@ def edition(field, version="", error=KeyError, **members):
 
 @pytest.fixture(params=["embedded", "shared"])
 def start(request, tmp_path):
-    def start(machine, name="data", history=0):
+    def start(machine, name="data", history=0, accept=0):
         shared = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
         log = shared if request.param == "shared" else "embedded"
-        return node_of(machine, tmp_path / name, log, history=HistorySection(history))
+        return node_of(
+            machine, tmp_path / name, log, accept=accept, history=HistorySection(history)
+        )
 
     return start
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("version", "error"), [("", KeyError), ("wallet/1", FileNotFoundError)])
-async def test_each_edit_replays_the_whole_log(start, caplog, version, error):
-    for amount, field in enumerate(("first", "second", "third"), 1):
-        async with start(edition(field, version, error)) as node:
-            await node.propose(b"%d" % amount)
-            observed = await total(node)
-
-    assert observed == 6
-    assert f"loading it raised {error.__name__}('third')" in caplog.text
+async def refusal(node):
+    with pytest.raises(StorageFormatError, match="cannot load the sound snapshot") as raised:
+        await node.start()
+    return raised.value
 
 
-async def test_the_next_snapshot_is_one_that_the_edited_code_loads(start):
-    async with start(edition("first")) as node:
+@pytest.mark.parametrize(
+    ("version", "error"), [("", KeyError), ("wallet/1", FileNotFoundError), ("", SnapshotError)]
+)
+async def test_the_start_is_refused_and_the_earlier_code_keeps_its_state(start, version, error):
+    async with start(edition("first", version)) as node:
         await node.propose(b"5")
 
-    async with start(edition("second")) as node:
-        assert b"second" in b"".join([piece async for piece in node.backup()])
+    for _ in range(2):
+        refused = await refusal(start(edition("second", version, error)))
+        assert "second" in str(refused)
+        assert "wallets.py:" in str(refused)
+
+    async with start(edition("first", version)) as node:
+        assert await total(node) == 5
 
 
-async def test_the_machines_error_ends_the_start_once_the_log_is_purged(start):
+async def test_the_printed_index_accepts_one_replay_in_place_of_the_snapshot(start):
     async with start(edition("first")) as node:
+        await node.propose(b"4")
+        await node.propose(b"5")
+    index = accepted_index(await refusal(start(edition("second"))))
+    await refusal(start(edition("second"), accept=index - 1))
+
+    async with start(edition("second"), accept=index) as node:
+        assert "cannot load the snapshot at log index 2" in node.status().replay_difference
+        await crash(node)
+
+    await refusal(start(edition("third"), accept=index))
+    async with start(edition("second")) as node:
+        assert await total(node) == 9
+
+
+async def test_an_accepted_replay_needs_the_log_that_the_snapshots_cover(tmp_path):
+    async with node_of(edition("first"), tmp_path) as node:
         for _ in range(3):
             await node.propose(b"5")
             await node.take_snapshot()
 
-    with pytest.raises(KeyError, match="second"):
-        await start(edition("second")).start()
-    async with start(edition("first")) as node:
+    with pytest.raises(DataLossError, match="cannot load the snapshot at index 3"):
+        await node_of(edition("second"), tmp_path, accept=3).start()
+    async with node_of(edition("first"), tmp_path) as node:
         assert await total(node) == 15
 
 
@@ -74,10 +94,19 @@ async def test_the_commands_of_an_earlier_version_are_not_replayed(start):
     async with start(second, history="1d") as node:
         await node.propose(b"1")
 
-    with pytest.raises(StorageFormatError, match="cannot load its own snapshot: KeyError"):
-        await start(edition("second", "wallet/2"), history="1d").start()
+    await refusal(start(edition("second", "wallet/2"), history="1d"))
+
     async with start(second) as node:
         assert await total(node) == 5001
+
+
+async def test_equal_commands_do_not_replace_a_snapshot_that_the_code_does_not_read(start):
+    async with start(wallet(1)) as node:
+        await node.propose(b"5")
+
+    unlisting = wallet(2, readable_formats=[], same_commands_as=["wallet/1"])
+
+    assert "does not list in readable_formats" in str(await refusal(start(unlisting)))
 
 
 @pytest.mark.slow
@@ -87,8 +116,7 @@ async def test_an_edited_node_does_not_join_replicas_that_are_compared(start):
         await live.propose(b"5")
         await live.take_snapshot()
 
-        with pytest.raises(KeyError, match="second"):
-            await start(edition("second", has_reproducible_snapshots=True), "edited").start()
+        await refusal(start(edition("second", has_reproducible_snapshots=True), "edited"))
 
         await live.propose(b"1")
         await live.take_snapshot()
@@ -97,22 +125,12 @@ async def test_an_edited_node_does_not_join_replicas_that_are_compared(start):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", ["shared"], indirect=True)
-async def test_a_stopped_cluster_starts_with_edited_code_and_empty_directories(start):
+async def test_the_other_hosts_load_the_state_of_an_accepted_replay(start):
     async with start(edition("first")) as node:
         await node.propose(b"5")
 
-    async with start(edition("second"), "a") as a, start(edition("second"), "b") as b:
+    async with start(edition("second"), "a", accept=1) as a, start(edition("second"), "b") as b:
         await b.propose(b"1")
         await b.take_snapshot()
 
         assert [(one.status().divergence, await total(one)) for one in (a, b)] == [("", 6)] * 2
-
-
-async def test_a_reported_failure_on_a_purged_log_names_the_snapshot(tmp_path):
-    async with node_of(edition("first"), tmp_path) as node:
-        for _ in range(3):
-            await node.propose(b"5")
-            await node.take_snapshot()
-
-    with pytest.raises(DataLossError, match="cannot load the snapshot at index 3"):
-        await node_of(edition("second", error=SnapshotError), tmp_path).start()

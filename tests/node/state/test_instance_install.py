@@ -5,7 +5,7 @@ import json
 import pytest
 from support.wallets import node_of, wallet
 
-from dengine_sm import DataLossError
+from dengine_sm.errors import StorageFormatError
 
 
 class Forgetful(wallet(1)):
@@ -51,17 +51,11 @@ async def amounts_of(node):
         return [amount for amount, _ in json.loads(await node.read(b"all"))]
 
 
-async def test_a_whole_log_is_replayed(node, caplog):
-    await fill(node(Forgetful), [1, 2])
+@pytest.mark.parametrize("rounds", [[[1, 2, 3]], [[1], [2], [3]]], ids=["whole log", "purged log"])
+async def test_the_start_is_refused_until_the_code_is_corrected(node, rounds):
+    await fill(node(Forgetful), *rounds)
 
-    assert await amounts_of(node(Forgetful)) == [1, 2]
-    assert "after its install, len() is 0" in caplog.text
-
-
-async def test_with_a_purged_log_the_start_is_refused_until_the_code_is_corrected(node):
-    await fill(node(Forgetful), [1], [2], [3])
-
-    with pytest.raises(DataLossError, match="cannot load the snapshot at index 3"):
+    with pytest.raises(StorageFormatError, match=r"log index 3,.*after its install, len\(\) is 0"):
         await amounts_of(node(Forgetful))
 
     assert await amounts_of(node(wallet(1))) == [1, 2, 3]
@@ -73,3 +67,10 @@ async def test_an_emptied_state_is_not_refused(node, caplog, last_round, is_in_d
 
     assert await amounts_of(node(WithTombstones)) == []
     assert ("the state may be lost" in caplog.text) is is_in_doubt
+
+
+async def test_an_emptied_state_with_its_whole_log_is_not_refused(node, caplog):
+    await fill(node(WithTombstones), [0])
+
+    assert await amounts_of(node(WithTombstones)) == []
+    assert "the state may be lost" not in caplog.text

@@ -17,6 +17,7 @@ from dengine_sm.errors import (
     CommitLogError,
     ConfigError,
     DataLossError,
+    SnapshotCorruptionError,
     StorageError,
     StorageFormatError,
     UpgradeRequiredError,
@@ -162,32 +163,35 @@ async def test_a_lack_of_room_or_descriptors_is_no_reason_to_replay(tmp_path, ma
 
 
 @pytest.mark.parametrize("error", [KeyError("currency"), SnapshotError("unknown layout")])
-async def test_a_failed_load_is_remembered_until_the_next_rebuild(tmp_path, manager_of, error):
+async def test_an_accepted_failure_is_remembered_until_the_next_rebuild(
+    tmp_path, manager_of, error
+):
     await fill(tmp_path, 1)
     machine = failing_to_load(error)
     manager = await manager_of(machine)
+    manager.accepted_until = 1
 
     await manager.open()
 
     versions = manager.custom.versions
     assert (manager.applied, versions.passed_over) == (LogId.ZERO, 1)
-    assert versions.load_error is (error if isinstance(error, KeyError) else None)
 
     machine.load = Wallet.load
     await manager.supersede("a test")
 
-    assert (manager.applied.index, versions.passed_over, versions.load_error) == (1, 0, None)
+    assert (manager.applied.index, versions.passed_over) == (1, 0)
 
 
-@pytest.mark.parametrize(
-    ("error", "expected"), [(KeyError("a"), KeyError), (SnapshotError("a"), StorageFormatError)]
-)
-async def test_an_earlier_versions_snapshot_has_to_load(tmp_path, manager_of, error, expected):
+@pytest.mark.parametrize("version", [1, 2])
+@pytest.mark.parametrize("error", [KeyError("a"), SnapshotError("a"), SnapshotCorruptionError("a")])
+async def test_a_sound_snapshot_has_to_load(tmp_path, manager_of, error, version):
     await fill(tmp_path, 1)
-    manager = await manager_of(failing_to_load(error, 2))
+    manager = await manager_of(failing_to_load(error, version))
 
-    with pytest.raises(expected):
+    with pytest.raises(StorageFormatError, match="sound snapshot at log index 1,") as raised:
         await manager.open()
+
+    assert raised.value.__cause__ is error
 
 
 async def test_without_versions_only_a_reported_failure_skips_a_snapshot(tmp_path, manager_of):
@@ -375,20 +379,3 @@ async def test_the_snapshots_of_another_log_are_neither_trimmed_nor_loaded(host,
         await fetch_snapshot(*parts_of(node), core_of(node).source)
 
     assert indexes_in(tmp_path / "a") == [3, 2, 1]
-
-
-@in_virtual_time
-@pytest.mark.parametrize("error", [KeyError("currency"), SnapshotError("unknown layout")])
-@pytest.mark.parametrize("is_compared", [False, True])
-async def test_a_host_replays_in_place_of_a_load_unless_its_snapshots_are_compared(
-    host, error, is_compared
-):
-    node = await host("a", in_memory(has_reproducible_snapshots=is_compared))
-    await write_snapshots(node, 1)
-    edited = failing_to_load(error, has_reproducible_snapshots=is_compared)
-
-    if is_compared:
-        with pytest.raises((KeyError, DataLossError)):
-            await host("b", edited)
-    else:
-        assert await total(await host("b", edited)) == 1

@@ -9,7 +9,13 @@ from node.snapshotting_nodes import start as start
 from support.polling import until_async
 from support.wallets import Wallet, crash, total, wallet
 
-from dengine_sm import DEngineError, SnapshotError, StateDivergenceError, Survives
+from dengine_sm import (
+    DEngineError,
+    SnapshotError,
+    StateDivergenceError,
+    Survives,
+)
+from dengine_sm.errors import StorageFormatError
 from dengine_sm.node import _upgrade as upgrade
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import when_due
@@ -102,7 +108,7 @@ async def test_a_failed_load_leaves_the_old_version_serving_and_startable(start,
     await old.propose(b"5000")
 
     for _ in range(2):
-        with pytest.raises(KeyError, match="currency"):
+        with pytest.raises(StorageFormatError, match="currency"):
             await start("b", broken(survives))
 
     await old.propose(b"1")
@@ -118,7 +124,7 @@ async def test_so_it_does_if_all_old_hosts_have_stopped(start, survives):
         await node.propose(amount)
         await node.stop()
 
-    with pytest.raises(KeyError, match="currency"):
+    with pytest.raises(StorageFormatError, match="currency"):
         await start("a", broken(survives))
 
     assert await total(await start("a", wallet(1, survives))) == 5001
@@ -132,7 +138,7 @@ async def test_a_host_that_is_busy_with_a_snapshot_is_asked_again(start):
         starting = asyncio.create_task(start("b", broken()))
         await until_async(core_of(old).log._snapshots._awaiting_handover)
 
-    with pytest.raises(KeyError, match="currency"):
+    with pytest.raises(StorageFormatError, match="currency"):
         await starting
     assert (await old.propose(b"1")).succeeded
 
@@ -153,7 +159,7 @@ async def test_so_is_the_next_one_if_the_uploader_dies(start, monkeypatch):
     await settled(nodes[0], 1)
     await crash(doomed)
 
-    with pytest.raises(KeyError, match="currency"):
+    with pytest.raises(StorageFormatError, match="currency"):
         await starting
     assert (await nodes[0].propose(b"1")).succeeded
 

@@ -20,7 +20,7 @@ from dengine_sm import (
 )
 from dengine_sm._base.system.clock import SystemClock
 from dengine_sm.config import NodeSection
-from dengine_sm.errors import CommitLogError, UpgradeRequiredError
+from dengine_sm.errors import CommitLogError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._outage import REJOIN_S
 from dengine_sm.log._version_entries import Change, change_in, first_change, version_entry
@@ -95,20 +95,6 @@ async def test_a_log_that_was_never_upgraded_needs_no_snapshot(tmp_path, version
     async with quick_node(watched(version), tmp_path) as node:
         assert node.last_applied.index == len(commands)
         assert snapshot_of(node) is None
-
-
-@pytest.mark.parametrize("is_last", [True, False])
-async def test_a_snapshot_that_did_not_load_is_followed_by_an_entry(tmp_path, is_last):
-    async with quick_node(in_memory(1), tmp_path) as node:
-        await node.propose(b"1")
-        await node.take_snapshot()
-        if not is_last:
-            await node.propose(b"1")
-        await crash(node)
-
-    async with quick_node(unloadable(1), tmp_path) as node:
-        assert node.last_applied.index == 2
-        await crash(node)
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
@@ -232,7 +218,7 @@ async def test_a_second_upgrade_also_replays_nothing(host):
 async def test_a_failed_load_leaves_the_log_and_the_directory_to_the_old_version(host, survives):
     old = await old_host(host)
 
-    with pytest.raises(KeyError, match="currency"):
+    with pytest.raises(StorageFormatError, match="currency"):
         await host("new", watched(2, survives, load=unloadable(2).load))
 
     await old.propose(b"1")
@@ -474,14 +460,15 @@ async def test_a_published_snapshot_that_does_not_load_causes_no_endless_rebuild
         raise SnapshotError("unknown layout")
 
     old = await host("old", in_memory(1))
-    await old.propose(b"")  # a command of version 1 would forbid the replay
+    await old.propose(b"")
     await crash(old)
     new = await host("new", in_memory(2, has_reproducible_snapshots=False))
     await new.propose(b"1")
 
-    edited = await host("edited", in_memory(2, has_reproducible_snapshots=False, load=load))
+    with pytest.raises(StorageFormatError, match="unknown layout"):
+        await host("edited", in_memory(2, has_reproducible_snapshots=False, load=load))
 
-    assert await total(edited) == 1
+    assert await total(new) == 1
 
 
 @pytest.mark.parametrize("new_hosts", [1, 2])

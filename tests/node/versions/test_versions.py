@@ -127,7 +127,7 @@ async def test_a_listed_snapshot_that_does_not_load_causes_no_replay(tmp_path):
 
     await run(wallet(1), tmp_path, b"5000")
 
-    with pytest.raises(StorageFormatError, match="cannot load its snapshot: another layout"):
+    with pytest.raises(StorageFormatError, match=r"cannot load the sound snapshot.*another layout"):
         await run(wallet(2, load=load), tmp_path)
 
     assert await run(wallet(1), tmp_path) == ROWS[:1]
