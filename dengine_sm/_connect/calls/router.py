@@ -100,6 +100,8 @@ class Router:
         async def ask(node: Node | None) -> None:
             if self.worker is None:
                 await self.sender.grpc.client.status()
+            else:
+                self.worker.has_been_ready = True
 
         while True:
             try:

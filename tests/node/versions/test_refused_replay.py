@@ -197,3 +197,18 @@ def test_a_variable_that_is_no_index_is_refused(tmp_path, monkeypatch):
 async def test_an_index_beyond_the_log_is_reported(tmp_path, caplog):
     async with node_of(wallet(1), tmp_path, accept=99):
         assert "accept_replay_until is 99, but the log ends at 0" in caplog.text
+
+
+async def test_the_refusal_is_raised_and_not_logged_as_well(tmp_path, caplog):
+    def serve():
+        with connect(Dearer, tmp_path / "data") as till, till.serve():
+            pass
+
+    async with node_of(Till, tmp_path / "data") as node:
+        await node.propose(b"100")
+        await crash(node)
+
+    with pytest.raises(StateDivergenceError, match="another answer"):
+        await asyncio.to_thread(serve)
+
+    assert "another answer" not in caplog.text
