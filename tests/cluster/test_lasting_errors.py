@@ -91,7 +91,7 @@ async def test_a_command_that_is_too_large_is_refused_alone(url):
             calls = map(one.execute, [b"echo a", bytes(17 << 20), b"echo b"])
             before, error, after = await asyncio.gather(*calls, return_exceptions=True)
 
-            assert (before, after, error.code) == (b"a", b"b", "FAILED_PRECONDITION")
+            assert (before, after, error.code) == (b"a", b"b", "INVALID_ARGUMENT")
             assert error.is_lasting and error.outcome_known and " takes " in str(error)
 
 

@@ -15,7 +15,7 @@ from support.cli import cli
 from dengine_sm import CommitLogError, ConfigError
 from dengine_sm._rpc.etcd import pb
 from dengine_sm.kv import Put, encode_command
-from dengine_sm.log.store import Place, StoreUnavailableError
+from dengine_sm.log.store import Place, RecordTooLargeError, StoreUnavailableError
 
 SECRET = "hunter2-secret"
 
@@ -119,7 +119,9 @@ async def test_limits_are_named_and_a_full_etcd_is_still_read(tmp_path):
     with members(tmp_path, 1, *limits) as etcd:
         async with etcd.opened() as unaware:
             for size in 200_000, unaware.max_record_bytes:
-                with pytest.raises(CommitLogError, match=r"set log\.options\.max_request_bytes"):
+                with pytest.raises(
+                    RecordTooLargeError, match=r"set log\.options\.max_request_bytes"
+                ):
                     await unaware.append(1, "log", bytes(size), Place())
 
         async with etcd.opened(max_request_bytes=131072) as store:
