@@ -35,17 +35,6 @@ class RefusedCode(Enum):
     checked when the next call begins.
     """
 
-    CHANGED_WHILE_SHARED = (
-        "{call} stores one {} object in two places, {}, and then changes it, which would change "
-        "both. Give each place a copy.deepcopy, or make the change before storing the object"
-    )
-    """A command assigns a row that shares an object with another place, and then changes it.
-
-    Rows may share a list or another part, as after `dataclasses.replace`, and each stores its own
-    copy. But a later change in the same command could be meant for one of them or for all. Give
-    each a `copy.deepcopy`, or make the change first.
-    """
-
     REMOVED_IN_LOOP = (
         "a loop over the list {0} goes on after an item was removed, so it would skip items. Loop "
         "over a copy, as in list(self.{0}), or leave the loop after the removal"

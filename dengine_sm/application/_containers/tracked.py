@@ -22,7 +22,7 @@ class Tracked:
     container. `is_assigned` says that the call has stored the value, and not only read it.
     """
 
-    __slots__ = ("column", "contents", "first_row", "is_assigned", "row", "save", "value")
+    __slots__ = ("column", "contents", "is_assigned", "row", "save", "value")
 
     def __init__(
         self,
@@ -36,8 +36,6 @@ class Tracked:
     ) -> None:
         self.value = value
         self.row = row
-        self.first_row = row
-        """The stored form that the value had when the call read or assigned it."""
         self.is_assigned = is_assigned
         self.column = column
         self.save = save
@@ -50,16 +48,14 @@ class Tracked:
 
     def saved_as(self, row: bytes) -> Tracked:
         """Return what tracks the value after its changes have been saved as `row`."""
-        saved = Tracked(self.value, row, self.column, self.save, is_assigned=self.is_assigned)
-        saved.first_row = self.first_row
-        return saved
+        return Tracked(self.value, row, self.column, self.save, is_assigned=True)
 
     def as_decoded(self, row: bytes, default: object) -> object:
         """Return a new value like the one decoded from `row`, which is faster than decoding again.
 
         The result is `default` unless the value is a flat record that was decoded from this row.
         """
-        is_decoded = not self.is_assigned and self.row is self.first_row and self.row == row
+        is_decoded = not self.is_assigned and self.row == row
         if not is_decoded or self.contents is None or self.column.contents_cache is None:
             return default
         return self.column.contents.rebuild(self.contents)  # type: ignore[misc, union-attr]  # a column with this cache has both
