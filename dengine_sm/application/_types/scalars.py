@@ -16,6 +16,7 @@ import attrs
 
 from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.misfits import IS_REPLAYING
+from dengine_sm.application._types.subclasses import value_to_encode
 from dengine_sm.application._types.zones import FIXED, in_zone, name_of
 
 EPOCH = plain_class(datetime).fromtimestamp(0, UTC)
@@ -86,7 +87,8 @@ class Codec:
 
     encode: Callable[[Any], Any]
     """Returns the data to store for a value. The value must have the exact class, because an
-    instance of a subclass would be decoded as an instance of the base class.
+    instance of a subclass would be decoded as an instance of the base class. `subclasses.py` has
+    the exceptions.
     """
     decode: Callable[[Any], Any]
     identify: Callable[[Any], Any] = identity
@@ -122,13 +124,22 @@ def converted(cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], A
     return Codec(lambda value: encode(check(value)), decoded)
 
 
+def _converted_to(classes: tuple[type, ...], value: object) -> Any:
+    """Return the plain value of a subclass's instance if `classes` has its class, or else raise."""
+    plain = value_to_encode(value)
+    return plain if type(plain) in classes else checker(*classes)(value)
+
+
 _check_text = checker(str)
 
 
 def _encode_text(value: Any) -> Any:
-    if type(value) is not str or not value.isascii():
+    if type(value) is not str:
+        value = _converted_to((str,), value)
+
+    if not value.isascii():
         try:
-            _check_text(value).encode()
+            value.encode()
         except UnicodeEncodeError:
             text = f"expected text that has a UTF-8 form, observed {value!a:.80}"
             raise TypeError(text) from None
@@ -186,8 +197,12 @@ def _decimal(data: Any) -> Decimal:
 
 
 def _native(cls: type) -> Codec:
-    check = checker(*ACCEPTED.get(cls, [cls]))
-    return Codec(check, check)
+    classes = ACCEPTED.get(cls, (cls,))
+
+    def encode(value: Any) -> Any:
+        return value if type(value) in classes else _converted_to(classes, value)
+
+    return Codec(encode, checker(*classes))
 
 
 AWARE = converted(plain_class(datetime), _aware, _zoned)
