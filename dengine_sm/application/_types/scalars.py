@@ -16,6 +16,7 @@ import attrs
 
 from dengine_sm.application._types.frozen_dates import plain_class
 from dengine_sm.application._types.misfits import IS_REPLAYING
+from dengine_sm.application._types.replacements import advice_for, without_time_zone
 from dengine_sm.application._types.subclasses import value_to_encode
 from dengine_sm.application._types.zones import FIXED, in_zone, name_of
 
@@ -106,7 +107,9 @@ def checker(*classes: type) -> Callable[[Any], Any]:
     def check(value: Any) -> Any:
         if type(value) in accepted or plain_class(type(value)) in accepted:
             return value
-        raise TypeError(f"expected {name}, observed {with_class(value)}")
+        raise TypeError(
+            f"expected {name}, observed {with_class(value)}{advice_for(value, classes)}"
+        )
 
     return check
 
@@ -153,7 +156,7 @@ def _aware(value: datetime) -> str:
     ignores such digits, so it still reads the right instant and offset.
     """
     if (offset := value.utcoffset()) is None:
-        raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
+        raise without_time_zone(value)
     if type(value.tzinfo) in FIXED or not (name := name_of(value, offset).encode()):
         return value.isoformat()
     text = value.isoformat(timespec="microseconds")

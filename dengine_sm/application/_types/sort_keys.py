@@ -19,6 +19,7 @@ from uuid import UUID
 
 import attrs
 
+from dengine_sm.application._types.replacements import without_time_zone
 from dengine_sm.application._types.scalars import EPOCH, with_class
 
 SORTABLE = (NoneType, int, float, Decimal, str, bytes, date, time, timedelta, UUID, Enum, tuple)
@@ -184,7 +185,7 @@ def _number(value: Decimal) -> bytes:
 def _time(value: Any) -> bytes:
     if isinstance(value, datetime):
         if value.utcoffset() is None:
-            raise TypeError(f"expected a datetime with a time zone, observed {value!r}")
+            raise without_time_zone(value)
         return b"\x30" + sort_key((value - EPOCH) // _MICROSECOND)
 
     if isinstance(value, date):
