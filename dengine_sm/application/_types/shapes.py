@@ -228,6 +228,10 @@ class RecordShape(Shape):
     """
     is_key: bool = False
     """Whether the record is a part of a key, and has stored fields that this code's class lacks."""
+    is_frozen: bool = False
+    """Whether this code cannot change the record in place. It is set only beside `unknown`, to
+    choose the advice of a refusal, and is never stored.
+    """
 
     def inner(self) -> Iterable[Shape]:
         """Return the shapes of the fields."""

@@ -57,6 +57,34 @@ async def test_a_refusal_does_not_depend_on_the_objects_that_python_shares(tmp_p
     assert await run(new, tmp_path, "pass") == {1: (n, "a"), 2: (n + 1, "b")}
 
 
+FROZEN = {
+    "dataclass": "@dataclasses.dataclass(frozen=True)\nclass Item:",
+    "named tuple": "class Item(NamedTuple):",
+    "model": (
+        "import pydantic\nclass Item(pydantic.BaseModel, frozen=True):\n    _seen: int = 0\n"
+        "    def __init__(self, n, tag=None):\n"
+        "        super().__init__(n=n, **({'tag': tag} if tag else {}))"
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", FROZEN)
+async def test_a_frozen_record_is_only_told_to_declare_the_field(tmp_path, kind):
+    source = SHOP.replace("@dataclasses.dataclass\nclass Item:", "{header}")
+    old, new = (program(source.format(header=FROZEN[kind], more=more)).Shop for more in ("", TAG))
+    await run(old, tmp_path, "pass")
+    await run(new, tmp_path, "rows[1], rows[2] = Item(1, 'a'), Item(2, 'b')")
+
+    async with node_of(old, tmp_path) as node:
+        for code in SWAP, "rows[3] = Item(rows.pop(1).n)", "self.rows = {1: Item(5)}":
+            with pytest.raises(CommandFailed, match=r"lose its value: [^.]*\. Declare the field"):
+                await node.execute(old.do, code)
+
+    assert await run(new, tmp_path, "pass") == {1: (1, "a"), 2: (2, "b")}
+    assert await run(new, tmp_path, SWAP) == {1: (2, ""), 2: (1, "")}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "expected"),
