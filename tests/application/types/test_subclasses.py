@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple, TypedDict
 
 import pydantic
 import pytest
-from support.applications import replayed
+from support.applications import node_of, replayed
 from support.site import run, small_site, version_2
 
 from dengine_sm import (
@@ -276,6 +276,13 @@ def test_calls_timers_and_tasks_of_a_node_get_plain_values(tmp_path):
 
     assert [by_timer, *seen_by_task, result] == [PLAIN] * 3
     assert by_caller == "(1, Point(x=2.0))"
+
+
+async def test_a_node_hands_on_no_argument_that_has_to_be_converted(tmp_path):
+    async with node_of(Log, tmp_path) as node:
+        await node.execute(Log.note, 200, Point(Mean(1.5)))
+
+        assert await node.query(Log.noted) == PLAIN
 
 
 @pytest.mark.slow
