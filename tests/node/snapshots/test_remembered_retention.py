@@ -126,11 +126,44 @@ async def test_a_restored_directory_keeps_the_retention(source):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("prompt_departures")
+@pytest.mark.parametrize("source", ["a node", "a directory", "a continuous backup", "a URL"])
+async def test_a_backup_file_has_the_retention(source, url):
+    Path("backup").mkdir()
+    if source == "a URL":
+        await store_keys("host", history=MONTH, log=LogSection(url=url))
+    else:
+        await store_keys("data", history=MONTH, backup=BackupSection("backup"))
+
+    if source == "a node":
+        async with NodeBuilder(NodeConfig(NodeSection(data_dir=Path("data")))).build() as node:
+            Path("monday.tar").write_bytes(b"".join([piece async for piece in node.backup()]))
+    else:
+        target = {"a directory": "data/", "a continuous backup": "backup/", "a URL": url}[source]
+        await cli_async("backup", "monday.tar", "--target", target)
+    await cli_async("restore", "monday.tar", "--target", "new/")
+
+    assert StoredRetention(Path("new")).read() == MONTH
+
+
+@pytest.mark.slow
+async def test_a_configuration_replaces_the_retention_of_a_backup_file():
+    await store_keys("data", history=MONTH)
+    await cli_async("backup", "monday.tar", "--target", "data/")
+    await cli_async("restore", "monday.tar", "--until", 3, "--target", "new/")
+    assert StoredRetention(Path("new")).read() == MONTH
+
+    await store_keys("new", history=ENDED)
+
+    assert StoredRetention(Path("new")).read() == HistorySection()
+
+
+@pytest.mark.slow
 async def test_a_directory_without_a_retention_keeps_that_of_the_backup_that_it_takes_over():
     Path("backup").mkdir()
     await store_keys("data", history=MONTH, backup=BackupSection("backup"))
     await cli_async("restore", "backup/", "--take-over", "--target", "new/")
-    shutil.rmtree("new/.connect")  # as after a restore of a backup file, or by 0.14.0
+    shutil.rmtree("new/.connect")  # as after a restore by 0.14.0
 
     await store_keys("new", backup=BackupSection("backup"))
 
@@ -180,8 +213,8 @@ async def test_a_damaged_oldest_snapshot_does_not_replace_its_predecessor(caplog
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("prompt_departures")
-@pytest.mark.parametrize("command", [["move"], ["cluster", "seed"]], ids=["move", "seed"])
-def test_a_new_shared_log_gets_the_retention_of_its_directory(url, command):
+@pytest.mark.parametrize("command", ["move data/", "cluster seed data/", "cluster seed monday.tar"])
+def test_a_new_shared_log_gets_the_retention_of_its_source(url, command):
     async def retention_of_a_host(name, **sections):
         config = NodeConfig(NodeSection(data_dir=Path(name)), log=LogSection(url=url), **sections)
         async with NodeBuilder(config).build() as node:
@@ -189,8 +222,9 @@ def test_a_new_shared_log_gets_the_retention_of_its_directory(url, command):
             return StoredRetention(Path(name)).read()
 
     asyncio.run(store_keys("data", history=MONTH))
+    cli("backup", "monday.tar", "--target", "data/")
 
-    cli(*command, "data/", "--target", url)
+    cli(*command.split(), "--target", url)
 
     assert asyncio.run(retention_of_a_host("first")) == MONTH
     assert asyncio.run(retention_of_a_host("second")) == MONTH
