@@ -1,12 +1,10 @@
 """The counterpart of d-engine's guide: a state machine, two direct tests, and a node.
 
-`pytest total.py` runs the tests. `python total.py` runs a node until SIGTERM, which it sends to
-itself.
+`pytest total.py` runs the tests. `python total.py` runs a node.
 """
 # ruff: noqa: D101, D102 - the manual prints this class, and the protocol documents its methods
 
 import asyncio
-import signal
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -110,19 +108,13 @@ def test_large_chunk(tmp_path):
 
 
 async def main(data_dir):
-    """Run a node, send it one command, and stop it by a signal."""
-    shutdown = asyncio.Event()
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, shutdown.set)
-
+    """Run a node, and send it one command. The block's end, or SIGTERM, stops the node."""
     config = NodeConfig(node=NodeSection(data_dir=data_dir))
-    builder = NodeBuilder(config, shutdown_event=shutdown).state_machine(Total)
+    builder = NodeBuilder(config).state_machine(Total)
 
     async with builder.build() as node:
         await node.propose(b"5")
         print(await node.read(b"total"))
-
-        signal.raise_signal(signal.SIGTERM)
-        await node.wait_stopped()
 
 
 if __name__ == "__main__":

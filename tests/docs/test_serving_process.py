@@ -2,6 +2,7 @@
 
 import re
 import runpy
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -31,4 +32,4 @@ def test_the_node_stays_out_of_the_web_worker_across_a_restart(tmp_path):
                     assert worker_state(worker).node is None
                 finally:
                     service.terminate()
-            assert service.returncode == 0
+            assert service.returncode == -signal.SIGTERM

@@ -61,6 +61,18 @@ def separate_loops() -> None:
             greenlet.settrace(_Tracer(earlier))
 
 
+def call_in_main_greenlet(function: Callable[[], None]) -> None:
+    """Call a function from a signal handler, so that its `SystemExit` reaches the main program.
+
+    Under gevent, the handler may have interrupted a greenlet of the node. The function is then
+    called a little later by the hub, which passes `SystemExit` on to the main greenlet.
+    """
+    if is_patched() and sys.modules["greenlet"].getcurrent().parent is not None:
+        sys.modules["gevent"].get_hub().loop.run_callback_threadsafe(function)
+    else:
+        function()
+
+
 def beside_the_hub(function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function that does disk I/O, so that under gevent it runs in a real thread.
 

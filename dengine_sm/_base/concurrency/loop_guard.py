@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterable
 from typing import Any
 
@@ -30,6 +31,16 @@ def require_loop(loop: asyncio.AbstractEventLoop | None, owner: str = "node") ->
             f"the {owner} belongs to another event loop, thread or process; nothing was changed. "
             "Use connect or connect_async, which work in any of them"
         )
+
+
+def loop_responds(loop: asyncio.AbstractEventLoop, limit_s: float) -> bool:
+    """Tell whether the event loop of another thread runs a callback within `limit_s`."""
+    has_run = threading.Event()
+    try:
+        loop.call_soon_threadsafe(has_run.set)
+    except RuntimeError:  # the loop is closed
+        return False
+    return loop.is_running() and has_run.wait(limit_s)
 
 
 def settle(futures: Iterable[asyncio.Future[Any]], outcome: object) -> None:

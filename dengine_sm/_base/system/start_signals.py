@@ -5,7 +5,8 @@ start. So this module first lets the program's own handler run, and then raises 
 SIGTERM, or `KeyboardInterrupt` for Ctrl-C. It does not raise them inside the signal handler,
 because a handler may run in a finalizer, or under gevent in the node's greenlet.
 
-Nothing changes outside the main thread, or for a signal that the program ignores.
+Nothing changes outside the main thread, or for a signal that the program ignores. If the main
+thread serves, and SIGTERM has its default action, `termination.py` handles that signal instead.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ import asyncio
 import signal
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from types import FrameType
 from typing import Any, TypeAlias
 
-_TERMINATED = 128 + signal.SIGTERM
+from dengine_sm._base.system.signal_handler import listening_to
+from dengine_sm._base.system.termination import TERMINATED
+
 _POLL_S = 0.1
 _CANCEL_S = 0.2
 
@@ -51,11 +53,11 @@ def wait_unless_signalled(run: Callable[[_Wait], None], wait: Callable[[], _Wait
             raise
 
     if received:
-        _raise_for(received[0], _TERMINATED)
+        _raise_for(received[0], TERMINATED)
 
 
 @contextmanager
-def loop_ended_by_signals(exit_code: int = _TERMINATED) -> Iterator[None]:
+def loop_ended_by_signals(exit_code: int = TERMINATED) -> Iterator[None]:
     """End the running event loop if SIGTERM or Ctrl-C comes during the block.
 
     `SystemExit` or `KeyboardInterrupt` is raised in a callback of the loop. If it were raised in an
@@ -87,49 +89,10 @@ def _raise_for(number: int, exit_code: int) -> None:
     raise KeyboardInterrupt if number == signal.SIGINT else SystemExit(exit_code)
 
 
-class _Handler:
-    """Replaces a signal's handler while any start waits, and calls the earlier handler first.
-
-    All starts share one instance for each signal, because async starts may end in any order.
-    """
-
-    def __init__(self, number: signal.Signals) -> None:
-        self.earlier = signal.getsignal(number)
-        self.listeners: list[Callable[[int], object]] = []
-        self._has_told = False
-
-    def __call__(self, number: int, frame: FrameType | None) -> None:
-        if callable(self.earlier):
-            self.earlier(number, frame)
-        # Only the first signal is passed on, because a second exit would interrupt the first.
-        if self.listeners and not self._has_told:
-            self._has_told = True
-            self.listeners[-1](number)
-
-
 @contextmanager
 def _listening(listener: Callable[[int], object]) -> Iterator[None]:
     with ExitStack() as stack:
         with suppress(ValueError):  # this is not the main thread
-            stack.enter_context(_listening_to(signal.SIGTERM, listener))
-            stack.enter_context(_listening_to(signal.SIGINT, listener))
+            stack.enter_context(listening_to(signal.SIGTERM, listener))
+            stack.enter_context(listening_to(signal.SIGINT, listener))
         yield
-
-
-@contextmanager
-def _listening_to(number: signal.Signals, listener: Callable[[int], object]) -> Iterator[None]:
-    current = signal.getsignal(number)
-    if current in (signal.SIG_IGN, None):  # None is a handler in C, which cannot be put back
-        yield
-        return
-
-    handler = current if isinstance(current, _Handler) else _Handler(number)
-    handler.listeners.append(listener)
-    try:
-        signal.signal(number, handler)
-        yield
-    finally:
-        handler.listeners.remove(listener)
-        is_installed = signal.getsignal(number) is handler
-        if not handler.listeners and is_installed:
-            signal.signal(number, handler.earlier)

@@ -275,7 +275,7 @@ def test_a_task_that_kills_its_process_is_parked_until_it_is_edited(tmp_path):
 
 
 RETRIED = """
-import os, signal, sys, threading
+import os, signal, sys
 from dengine_sm import Machine, after_commit, command, connect, query, task
 from dengine_sm.application import pending_tasks
 from dengine_sm.application._model import task_retry_delay
@@ -286,8 +286,7 @@ task_retry_delay._FIRST_QUARANTINE_MS = 1
 @task
 def long() -> None:
     if starts < 4:
-        os.kill(os.getpid(), signal.SIGTERM)
-        threading.Event().wait()
+        os.kill(os.getpid(), signal.SIGKILL)
 
 class Reports(Machine):
     @command
@@ -306,7 +305,7 @@ with connect(Reports, "./data").serve() as reports:
 
 
 @pytest.mark.slow
-def test_a_task_that_sigterm_has_quarantined_runs_again_by_itself(tmp_path):
+def test_a_task_that_kills_have_quarantined_runs_again_by_itself(tmp_path):
     (tmp_path / "worker.py").write_text(RETRIED)
 
     runs = [
@@ -319,7 +318,7 @@ def test_a_task_that_sigterm_has_quarantined_runs_again_by_itself(tmp_path):
         for number in range(5)
     ]
 
-    assert [one.returncode for one in runs] == [-15, -15, -15, -15, 0]
+    assert [one.returncode for one in runs] == [-9, -9, -9, -9, 0]
     assert b"is parked" in runs[3].stderr
 
 
@@ -343,10 +342,11 @@ def test_quarantined_tasks_take_turns_in_one_growing_back_off():
 
 
 STOPPED = """
-import os, signal, sys, threading
+import signal, sys, threading
 from dengine_sm import Machine, after_commit, command, connect, task
 
-signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+if sys.argv[1] == "own handler":
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
 @task
 def long() -> None:
@@ -367,10 +367,12 @@ threading.Event().wait(50)
 
 @pytest.mark.slow
 @pytest.mark.full_exit
-def test_a_script_that_exits_at_sigterm_counts_no_death(tmp_path):
+@pytest.mark.parametrize(("action", "code"), [("own handler", 0), ("default", -15)])
+def test_a_script_that_exits_at_sigterm_counts_no_death(action, code, tmp_path):
     (tmp_path / "worker.py").write_text(STOPPED)
 
-    subprocess.run([sys.executable, "worker.py"], cwd=tmp_path, check=True, timeout=40)
+    ended = subprocess.run([sys.executable, "worker.py", action], cwd=tmp_path, timeout=40)
 
+    assert ended.returncode == code
     (note,) = (tmp_path / "data").rglob("TASKS")
     assert TaskNote(note).deaths == {}
