@@ -67,6 +67,12 @@ class Registers(SimpleStateMachine):
         self.values, self.answers, self.checksum = json.loads(path.read_text())
 
 
+class UncomparedRegisters(Registers):
+    """Its hosts take turns to save, and download each other's snapshots."""
+
+    has_reproducible_snapshots = False
+
+
 async def use_registers(node, target, seen, rng, answers, kinds):
     """Read, write, and compare and swap a few keys, in a session that retries, or without one."""
     known = {}
@@ -129,9 +135,14 @@ async def run(cluster, wrong, figures):
     seen = cluster.seen
     nodes = cluster.nodes
     answers = {}
+    machine = UncomparedRegisters if cluster.given.uncompared else Registers
     for node in NODES:
-        nodes.arguments[node] = ["--machine", "custom_faults:Registers"]
+        nodes.arguments[node] = ["--machine", f"custom_faults:{machine.__name__}"]
         nodes.environments[node] = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+
+    if cluster.given.old_python:
+        nodes.pythons[-1] = cluster.given.old_python
+        nodes.environments[-1]["PYTHONPATH"] = os.path.dirname(os.path.abspath(__file__))
 
     try:
         async with cluster.running():
@@ -151,5 +162,15 @@ async def run(cluster, wrong, figures):
     figures["rejections"] = sum(not told for told in answers.values())
 
 
+def add_flags(add):
+    add("--uncompared", action="store_true", help="do not declare reproducible snapshots")
+    add(
+        "--old-python",
+        type=os.path.abspath,
+        metavar="PATH",
+        help="runs the last host, with an earlier release",
+    )
+
+
 if __name__ == "__main__":
-    main(__doc__, run, ["file"] * 3, keepers="nodes")
+    main(__doc__, run, ["file"] * 3, keepers="nodes", add_flags=add_flags)

@@ -77,6 +77,7 @@ class Nodes:
         self.directory = directory
         self.targets = [f"{HOST}:{port + number}" for number in NODES]
         self.arguments, self.environments = [[] for _ in NODES], [None for _ in NODES]
+        self.pythons = [sys.executable for _ in NODES]
         self.ended = []
         """The last words of those that ended by themselves."""
         self.failed_starts = 0
@@ -105,13 +106,14 @@ class Nodes:
         self.start(number)
 
     def start(self, number):
-        run = [sys.executable, "-m", "dengine_sm.cli", "run", *self.arguments[number]]
+        run = [self.pythons[number], "-m", "dengine_sm.cli", "run", *self.arguments[number]]
         with (self.directory / f"node-{number}.log").open("ab") as log:
             self._log_starts[number] = log.tell()
             self._processes[number] = subprocess.Popen(
                 [*run, "--config", self.directory / f"node-{number}.toml"],
                 stdout=log,
                 stderr=log,
+                cwd=self.directory,  # in the checkout, an earlier release would import this tree
                 env=self.environments[number],
                 preexec_fn=signal_at_parent_death(signal.SIGKILL),
             )
@@ -468,7 +470,7 @@ class Cluster:
         }
 
 
-def _parse(description, backends, keepers):
+def _parse(description, backends, keepers, add_flags):
     parser = argparse.ArgumentParser(
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -483,6 +485,7 @@ def _parse(description, backends, keepers):
     add("--one-at-a-time", action="store_true", help="overlap no faults, and time each one's pause")
     add("--keep", action="store_true", help="keep the logs and data of a run that has passed")
     add("--pause", type=float, default=0.2, help="mean seconds between the calls of a client")
+    add_flags(add)
     return parser.parse_args()
 
 
@@ -499,13 +502,14 @@ def _print(report):
         print(f"{name.replace('_', ' ')}: {value}")
 
 
-def main(description, run, backends, keepers):
+def main(description, run, backends, keepers, add_flags=lambda add: None):
     """Run a workload, report, and keep the directory if anything is wrong.
 
     Args:
         run: takes a `Cluster`, and two dicts to fill: what is wrong, and its own figures.
+        add_flags: takes the parser's `add_argument`, to add the workload's own flags.
     """
-    given = _parse(description, backends, keepers)
+    given = _parse(description, backends, keepers, add_flags)
     wrong = {}
     figures = {}
 
