@@ -57,7 +57,7 @@ async def test_a_tie_raises_the_alarm_at_the_first_comparison(compared, steps, c
 
     for node in nodes:
         alarm = (await node.describe_log())["divergence"]
-        assert all(log.node_name in alarm for log in logs)
+        assert all(f" {one.config.node.name} " in alarm for one in nodes)
         assert caplog.text.count(f"{alarm}. Keep every data directory") == len(nodes)
         assert alarm == node.status().divergence
         assert b"dengine_sm_diverged 1.0" in (await Monitoring(node)("GET", "/metrics", {}, b""))[2]

@@ -162,7 +162,9 @@ async def test_a_host_that_is_outvoted_during_its_stop_ends_at_once(cluster, rig
 
 @scenario
 async def test_a_host_that_stops_before_it_has_counted_the_votes_keeps_its_state(cluster):
-    first, slow, wrong = await join(cluster, Right, Right, Edited)
+    slow, wrong = await join(cluster, Right, Edited)
+    await slow.call(lambda node: node.propose(b"compute 0"))
+    [first] = await join(cluster, Right)  # after a replay, it leaves its last snapshot to others
     slow.is_busy = True
     await add_line(first)
     while not first.service.node._core.manager.custom.votes.undecided:

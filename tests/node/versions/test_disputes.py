@@ -209,9 +209,10 @@ async def test_an_edited_host_beside_hosts_that_never_vote_stops_only_itself(hos
     await stopped_by_a_tie(wrong)
 
     assert await published_index(old[0]) == 0
-    await old[0].take_snapshot()
-    assert await (await hosts.start("c")).query_bytes(b"") == b"99"
     assert (await old[1].propose(b"1")).value == b"99"
+    await old[1].take_snapshot()
+    await until_published(old[1], after=1)
+    assert await (await hosts.start("c")).query_bytes(b"") == b"99"
 
 
 @pytest.mark.slow
