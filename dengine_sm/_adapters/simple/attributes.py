@@ -54,7 +54,7 @@ def attributes_of(machine: object) -> dict[str, Any]:
 @lru_cache(maxsize=256)
 def is_scalar(cls: type) -> bool:
     """Tell whether a class is one of the `SCALARS`, and `==` may compare its values."""
-    return issubclass(cls, SCALARS) and not has_authors_eq(cls)
+    return not has_authors_eq(cls) and issubclass(cls, SCALARS)
 
 
 def are_scalars(values: Iterable[object]) -> bool:
