@@ -14,6 +14,7 @@ backlog.py       collects the changes of the replica until they are committed
 copy.py          commits the tables with their position, and checks their format
 writer.py        creates, alters, fills and drops the tables
 json_names.py    finds the user's views that read a removed field from a JSON column
+changed_times.py names the user's views and triggers on times whose form a new format changes
 warning.py       the lines of the column `_mirror.warning`
 tables.py        turns a field's rows into the rows of its table
 database.py      what the copy needs of a database; `sqlite*.py` and `postgres*.py` provide it

@@ -9,8 +9,9 @@ has `Details` as JSON. An index or constraint of the mirror is named `_mirror_KI
 is its purpose and HASH is `tag_of` its table. A mirror of 0.14.0 refuses other keys in
 `details`. A copy that 0.10.0 has created lacks the column `warning`.
 
-The format is `mirror/1` in PostgreSQL, and `mirror/2` in SQLite. A copy in SQLite of `mirror/1` has
-values that sort wrongly, such as decimals as text. It gets the new format with its next full copy.
+The format is `mirror/1` in PostgreSQL, and `mirror/3` in SQLite. A copy in SQLite of `mirror/1` has
+values that sort wrongly, such as decimals as text. One of `mirror/2` has times in ISO 8601, which
+do not compare with SQLite's own. Both get the new format with their next full copy.
 """
 
 import json
@@ -32,6 +33,7 @@ from dengine_sm._mirror.database import (
     logger,
 )
 from dengine_sm._mirror.warning import Warnings
+from dengine_sm.application._inspect import sqlite_values
 from dengine_sm.errors import ConfigError, StorageFormatError
 
 ABOUT = "_mirror"
@@ -93,7 +95,13 @@ class Copy:
             columns = _ABOUT_COLUMNS.format(time=database.types.get("datetime", ["text"])[0])
             with database.transaction():
                 database.run(f"CREATE TABLE {self._about} ({columns})")
-                database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", self.format, time_text(0))
+                first_row = self.format, self.time_text(0)
+                database.run(f"INSERT INTO {self._about} {_FIRST_ROW}", *first_row)
+
+    def time_text(self, time_s: float) -> str:
+        """Return a Unix time to the millisecond, in the form for a column of `_mirror`."""
+        moment = datetime.fromtimestamp(round(time_s, 3), UTC)
+        return sqlite_values.instant(moment) if self.database.is_sqlite else moment.isoformat()
 
     def _exists(self) -> bool:
         """Tell whether the destination has a copy.
@@ -235,11 +243,6 @@ class Copy:
     def has_unsaved_warning(self) -> bool:
         """Whether the warning has changed since the last commit."""
         return self.has_warning_column and self.warnings.column != self._saved_warning
-
-
-def time_text(time_s: float) -> str:
-    """Return a Unix time in a form that both databases read."""
-    return datetime.fromtimestamp(time_s, UTC).isoformat(timespec="milliseconds")
 
 
 def tag_of(table: str) -> str:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
-from datetime import UTC
+from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
 from typing import Protocol
 
 import attrs
 
-from dengine_sm._base.text.points_in_time import shown
 from dengine_sm._base.text.sql_names import distinct, quoted
 from dengine_sm._mirror.column_types import EXACT_TEXT, SQLITE
 from dengine_sm._mirror.table_sql import add_column, create_table
@@ -22,6 +21,7 @@ from dengine_sm._tools.history.source import LogRange
 from dengine_sm._tools.history.stored_keys import is_key_value, keys_of
 from dengine_sm.application._inspect import sqlite_values, tabular
 from dengine_sm.application._model import schema_reader
+from dengine_sm.application._types.scalars import EPOCH
 from dengine_sm.errors import StorageError
 
 _ABOUT = "_export"
@@ -91,7 +91,8 @@ def write_database(
             tables = [_table_of(field, written.notes, reveals=reveals) for field in fields]
 
         time_ms = log_range.last.time_ms
-        facts = machine, version, log_range.last.index, shown(time_ms, UTC) if time_ms else None
+        time = sqlite_values.instant(EPOCH + timedelta(milliseconds=time_ms)) if time_ms else None
+        facts = machine, version, log_range.last.index, time
         columns = [("machine", "str"), ("version", "int"), ("position", "int"), ("time", "str")]
         try:
             with closing(sqlite3.connect(file, isolation_level=None)) as database:

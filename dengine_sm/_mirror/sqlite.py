@@ -54,7 +54,7 @@ class Sqlite:
     most_columns = MOST_COLUMNS - 1
     altering_blocks_readers = False
     is_sqlite = True
-    formats: Sequence[str] = "mirror/1", "mirror/2"
+    formats: Sequence[str] = "mirror/1", "mirror/2", "mirror/3"
     is_pooled = False
 
     qualified = staticmethod(quoted)

@@ -77,6 +77,12 @@ class MirroredField:
         self.kinds: dict[str, set[str]] = {}
         """For each column but `_id`, the kinds of values that it holds, such as `int` or `json`."""
 
+        self.time_columns = [
+            name
+            for name, (_, shape) in zip(names[1:], shapes, strict=True)
+            if tabular.has_times(shape)
+        ]
+
         self._adapters = []
         for position, (name, (wanted, shape)) in enumerate(zip(names[1:], shapes, strict=True)):
             if name != wanted:

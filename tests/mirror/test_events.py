@@ -45,7 +45,7 @@ def test_a_restart_copies_only_the_changes(copy, data, old):
     assert copy.sql(STREETS) == [("not copied again",), ("moved",)]
     assert f'{{"position": {index}}}' in printed
     about = copy.sql("SELECT format, machine, version, status, time <= heartbeat FROM _mirror")
-    assert about == [("mirror/1" if copy.schema else "mirror/2", "Shop", 1, "following", True)]
+    assert about == [("mirror/1" if copy.schema else "mirror/3", "Shop", 1, "following", True)]
 
 
 def test_the_heartbeat_advances_only_while_the_source_is_there(copy, data, old):
@@ -319,9 +319,9 @@ def test_a_restored_directory_needs_no_node(lite, data, old):
 
 def test_a_later_format_is_refused(copy, data, old):
     copy.once(data)
-    copy.sql("UPDATE _mirror SET format = 'mirror/3'")
+    copy.sql("UPDATE _mirror SET format = 'mirror/4'")
 
-    assert "observed ['mirror/3']" in copy.once(data, "--replace", code=4)
+    assert "observed ['mirror/4']" in copy.once(data, "--replace", code=4)
 
 
 def test_a_deleted_file_is_written_again(lite, data, old):

@@ -252,12 +252,12 @@ def test_a_copy_of_0_14_is_copied_again_and_0_14_then_refuses_it(data, tmp_path)
 
         copy.once(data)
 
-        assert copy.sql("SELECT format, status FROM _mirror") == [("mirror/2", "following")]
+        assert copy.sql("SELECT format, status FROM _mirror") == [("mirror/3", "following")]
         assert copy.objects() == {"prices", "mine", "dearest", "own"}
         assert copy.sql("SELECT * FROM dearest, own") == [(2, 7)]
 
         served(code, data, "self.prices.clear()")
-        assert "expected the format mirror/1, observed ['mirror/2']" in mirror_of_0_14().stderr
+        assert "expected the format mirror/1, observed ['mirror/3']" in mirror_of_0_14().stderr
         assert copy.sql("SELECT count(*) FROM prices") == [(2,)]
 
 

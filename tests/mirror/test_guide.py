@@ -88,7 +88,7 @@ def test_an_sqlite_copy_can_be_shared_and_its_alert_fires(tmp_path, data, old):
     share = share.replace("analysts", str(os.getgid()))
     subprocess.run(["sh", "-ec", share], cwd=tmp_path, check=True)
     assert copy.sql("CREATE INDEX mine ON customers (street)", alert) == []
-    assert copy.sql("UPDATE _mirror SET heartbeat = '2020-01-01T00:00:00.000+00:00'", alert)
+    assert copy.sql("UPDATE _mirror SET heartbeat = '2020-01-01 00:00:00'", alert)
 
     served(program(NEW), data)
     copy.once(data)

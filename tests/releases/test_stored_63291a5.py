@@ -44,7 +44,7 @@ def test_a_log_of_63291a5_opens_whole(reader, case):
     unpack(ARCHIVE, case)
     if case == "mirror-nats":  # This copy is in SQLite, so all its rows are copied again.
         expected = json.loads(Path("expected.json").read_text())
-        expected["about"] = ["'mirror/2' 'following'"]
+        expected["about"] = ["'mirror/3' 'following'"]
         kept = [row for row in expected["weights"] if "until it is copied again" not in row]
         expected["weights"] = sorted([*kept, "'marked' '1'"])
         Path("expected.json").write_text(json.dumps(expected))

@@ -29,13 +29,14 @@ SHARED = [
     "mirror-nats",
     "mirror-postgres",
 ]
-IN_MIRROR_2 = {
-    "mirror/1": "mirror/2",
+IN_MIRROR_3 = {
+    "mirror/1": "mirror/3",
+    r"(?<='following' )'([\d-]+)T([\d:]+)\.000\+00:00'": r"'\1 \2'",
     "stays until all rows are copied again": "memo of ada",
     "amount text": "amount real, amount_exact text",
     r"'(\d+\.5)0'": r"\1 '\g<1>0'",
     "placed text": "placed text, placed_exact text",
-    r"'([\d-]+)T12:00:00\+02:00'": r"'\1T10:00:00+00:00' \g<0>",
+    r"'([\d-]+)T12:00:00\+02:00'": r"'\1 10:00:00' \g<0>",
     r'value integer(",\s*"\'total 2\' -1)(",\s*"\'total 4\' -1)': (
         r"value integer, value_exact text\1 null\2 null"
     ),
@@ -48,7 +49,7 @@ def unpack_case(case):
     unpack(ARCHIVE, case)
     if case.startswith("mirror") and "postgres" not in case:
         expected = Path("expected.json").read_text()
-        for pattern, replacement in IN_MIRROR_2.items():
+        for pattern, replacement in IN_MIRROR_3.items():
             expected = re.sub(pattern, replacement, expected)
         Path("expected.json").write_text(expected)
 
