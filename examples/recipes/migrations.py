@@ -106,7 +106,8 @@ class TaxShop(Machine, data_name="Shop"):
     """A backfill, which computes an added field. A migration would need a removed one.
 
     Send `backfill` until it returns 0. Repeat that after the last old host has stopped, and after
-    restoring an older backup.
+    restoring an older backup. A new field of the machine that depends on stored data, such as a
+    total or a dict of ids, is filled in the same way: by a command, and not by `__init__`.
     """
 
     invoices: Table[int, TaxedInvoice] = table(indexes=["tax"])

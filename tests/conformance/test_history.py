@@ -96,6 +96,26 @@ def test_names_each_call_with_another_result_or_state(tmp_path, backend, snapsho
     assert "EmptyShop has no command 'clear'" in found(EmptyShop, file)[-1][2]
 
 
+def test_a_new_field_has_its_value_from_init_as_after_a_deploy(tmp_path) -> None:
+    class BonusShop(Machine, data_name="Shop"):
+        stock: dict[str, int]
+        bonus: dict[str, int]
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.bonus["desk"] = 1
+
+        @command
+        def add(self, item: str, quantity: int) -> int:
+            self.stock[item] = quantity
+            return quantity + self.bonus.get(item, 0)
+
+    run(Shop, tmp_path, [(Shop.add, "chair", 3), (Shop.add, "desk", 3)])
+    file, _ = recorded(Shop, tmp_path)
+
+    assert found(BonusShop, file) == [("add", "returns 3", "returns 4")]
+
+
 class Raffle(Machine):
     tickets: dict[str, str]
     draws: list[float]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from typing import Any, TypeAlias
 
 from dengine_sm._base.codec import decode_any
@@ -20,6 +21,7 @@ from dengine_sm.application._containers.containers import Changes
 from dengine_sm.application._containers.table import items_among, page_prefixes
 from dengine_sm.application._model import schema_change
 from dengine_sm.application._model.binding import Binding
+from dengine_sm.application._model.initial_values import InitialValues, new_fields
 from dengine_sm.application._model.schema_reader import fields_in
 from dengine_sm.application._model.scope import OwnRows, Scope
 from dengine_sm.application._model.stored_schema import schema_in
@@ -56,6 +58,7 @@ class Rerun:
         self._evaluation = Evaluation(machine, self._bind, Watchdog())
         self._adopted: set[bytes | None] = set()
         """The stored schema rows that match the class already, and so need no migration."""
+        self._initial_values = cache(partial(InitialValues, machine, has_secrets=False))
 
     def _bind(self, rows: Rows) -> Binding:
         if (row := rows.get(layout.SCHEMA)) not in self._bindings:
@@ -69,10 +72,17 @@ class Rerun:
             target = schema_change.Target(self._machine.version)
             if rows.get(layout.SCHEMA) and (binding := self._bind(rows)).migrations:
                 overlay.update(Rehearsal(self._machine, binding.limits).changes(rows, target))
-            else:
-                schema_change.adopt(overlay, self._machine, target)
+            elif schema_change.adopt(overlay, self._machine, target).runs_init:
+                self._fill_new_fields(rows, overlay)
             self._adopted.add(overlay.get(layout.SCHEMA))
         return overlay.changes
+
+    def _fill_new_fields(self, before: Rows, rows: Overlay) -> None:
+        """Give the fields that the class adds their values from `__init__`, as a deploy does."""
+        if before.get(layout.SCHEMA) and (names := new_fields(self._machine, before, None)):
+            # A refusal is no finding, because the data may have got the field long ago.
+            with suppress(SchemaError):
+                self._initial_values(names).fill(self._bind(rows), rows)
 
     def _adopting(self, rows: Rows) -> Rows:
         return Patched(rows, self._adoption(rows))
