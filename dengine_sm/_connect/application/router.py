@@ -14,6 +14,7 @@ from dengine_sm._connect.calls.errors import as_from_server, closed
 from dengine_sm._connect.calls.router import Router
 from dengine_sm._connect.calls.sender import Sender
 from dengine_sm._connect.election.decisions import Happened
+from dengine_sm.application._model import served_tasks
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ClientError, DEngineError
 from dengine_sm.node import Node
@@ -34,6 +35,13 @@ class MachineRouter(Router):
         super().start()
         if self.worker is not None:
             self._reporting = asyncio.create_task(self.local_queries.run())
+            served_tasks.add(self._stands_by)
+
+    def _stands_by(self, module: str, name: str) -> bool:
+        """Tell whether this process would take over the tasks of another, which it cannot see."""
+        assert self.worker is not None
+        own = self.worker.own
+        return own.primary is not None and not own.is_client
 
     def prepare_close(self) -> None:
         """Before a close, abandon the check of this process's deploy, unless a call is active."""
@@ -41,6 +49,8 @@ class MachineRouter(Router):
             self.worker.end_preparation()
 
     async def _disconnect(self) -> None:
+        served_tasks.remove(self._stands_by)
+
         # The watches are closed here, because the ending event loop would close them in any order.
         for watch in [*self._watches]:
             with suppress(RuntimeError):  # a caller waits in the watch, and is cancelled later

@@ -12,6 +12,7 @@ from typing import Any
 
 from dengine_sm.application._model.task_records import StoredTask, TaskSignature
 from dengine_sm.application._model.tasks import Task
+from dengine_sm.application._types.record_origins import Omitted
 
 _MISFIT = "its stored arguments do not fit its parameters"
 
@@ -115,6 +116,21 @@ def function_of(
         task = known[moved.pop()]
 
     return task, [signature.shapes for signature in own_signatures]
+
+
+def unknown_keys_of(stored: StoredTask, signatures: Sequence[TaskSignature]) -> Omitted:
+    """Return the optional keys that a task's argument types have gained since it was stored.
+
+    `stored_call` must have succeeded for the task.
+    """
+    task, earlier = function_of(stored, signatures)
+    return task._unknown_keys(stored, earlier)
+
+
+def is_run_of(stored: StoredTask, module: str, name: str) -> bool:
+    """Tell whether a stored task may belong to a function, which may have moved to `module`."""
+    has_moved = stored.module not in Task._known.get(name, ())
+    return stored.name == name and (stored.module == module or has_moved)
 
 
 def _import_if_present(module: str) -> None:

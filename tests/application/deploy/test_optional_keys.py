@@ -1,12 +1,16 @@
 """A `TypedDict` that gains an optional key, which older callers must not erase."""
 
 import pytest
-from support.applications import node_of
+from support.applications import node_of, program
 from support.migrations import shop
+from support.polling import until_result
 
 from dengine_sm import CommandFailed
 from dengine_sm._base.codec import encode
+from dengine_sm.application import Task
 from dengine_sm.application._model.operations import result_of
+from dengine_sm.config import NodeConfig, NodeSection
+from dengine_sm.node import NodeBuilder
 
 BODY = """users: dict[int, User]
         @command
@@ -69,3 +73,75 @@ async def test_an_older_timer_does_not_erase_the_key(service):
         NICKED,
         [1],
     )
+
+
+TASKS = """
+from typing import NotRequired, TypedDict
+from dengine_sm import PermanentError, after_commit, on_failure, task
+
+class User(TypedDict):
+    name: str; age: NotRequired[int]; {more}
+
+SEND = []
+
+@task(attempts=1)
+async def save(key: int, user: User) -> None:
+    await SEND[0](key, user)
+
+class Shop(Machine):
+    users: dict[int, User]
+
+    @command
+    def put(self, key: int, user: User) -> None:
+        self.users[key] = user
+
+    @command
+    def put_later(self, key: int, user: User) -> None:
+        after_commit(save, key, user)
+
+    @on_failure(save)
+    @command
+    def give_up(self, key: int, user: User) -> None:
+        self.users[key] = user
+
+    @query
+    def settled(self) -> dict[int, User] | None:
+        tasks = [task for task in pending_tasks(self) if task.state != "failed"]
+        is_waiting = tasks or len(self.timers) > len(self.__scope__.timers.parked)
+        return None if is_waiting else dict(self.users)
+"""
+
+
+@pytest.mark.parametrize("is_encoded", [True, False])
+async def test_only_an_older_task_leaves_the_key_alone(tmp_path, monkeypatch, is_encoded):
+    def release_with_task(more):
+        monkeypatch.setattr(Task, "_known", {})
+        return program("from dengine_sm.application import pending_tasks", TASKS.format(more=more))
+
+    def node_without_tasks(code):
+        config = NodeConfig(node=NodeSection(data_dir=tmp_path, run_tasks=False))
+        return NodeBuilder(config).state_machine(code.Shop).build()
+
+    async def send(key, user):
+        if is_encoded:
+            await put(node, new.Shop, key, user)
+        else:
+            await node.execute(new.Shop.put, key, user)
+
+    old = release_with_task("")
+    async with node_without_tasks(old) as node:
+        for key in 1, 2:
+            await node.execute(old.Shop.put_later, key, {"name": "old task"})
+    new = release_with_task("nick: NotRequired[str]")
+    new.SEND.append(send)
+    async with node_without_tasks(new) as node:
+        for key in 1, 3:
+            await node.execute(new.Shop.put, key, NICKED)
+        await node.execute(new.Shop.put_later, 3, {"name": "new task"})
+
+    node = node_of(new.Shop, tmp_path)
+    async with node:
+        users = await until_result(lambda: node.query(new.Shop.settled), bool)
+
+    # Neither the older task nor the command that runs for its failure has erased the key.
+    assert users == {1: NICKED, 2: {"name": "old task"}, 3: {"name": "new task"}}

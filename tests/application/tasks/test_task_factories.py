@@ -1,0 +1,73 @@
+"""A factory that makes a task again, while the process serves."""
+
+import pytest
+from support.applications import program
+from support.polling import until
+
+from dengine_sm import connect
+from dengine_sm.application import Task
+
+MAILER = """
+import threading
+from dengine_sm import after_commit, task
+from dengine_sm.application import pending_tasks
+
+SENT = []
+MAY_SEND = threading.Event()
+
+def mailer(sender):
+    @task
+    def mail() -> None:
+        MAY_SEND.wait()
+        SENT.append(sender)
+    return mail
+
+mail = mailer("first")
+
+class App(Machine):
+    @command
+    def notify(self) -> None:
+        after_commit(mail)
+
+    @query
+    def is_done(self) -> bool:
+        return not list(pending_tasks(self))
+"""
+REFUSAL = "several tasks of this module have the name mail"
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def code(monkeypatch):
+    monkeypatch.setattr(Task, "_known", {})
+    code = program(MAILER)
+    yield code
+    code.MAY_SEND.set()
+
+
+def test_only_the_function_of_pending_runs_cannot_be_replaced(code, tmp_path):
+    with connect(code.App, tmp_path) as app, app.serve():
+        app.execute(code.App.notify)
+        with pytest.raises(TypeError, match=REFUSAL):
+            code.mailer("second")
+        app.execute(code.App.notify)
+        code.MAY_SEND.set()
+        until(lambda: app.query(code.App.is_done))
+
+        code.mail = code.mailer("third")
+        app.execute(code.App.notify)
+        until(lambda: app.query(code.App.is_done))
+
+    assert code.SENT == ["first", "first", "third"]
+
+
+def test_a_worker_that_stands_by_cannot_replace_a_function(code, tmp_path):
+    with connect(code.App, tmp_path, run_tasks=False) as primary, primary.serve():
+        with connect(code.App, tmp_path) as worker:
+            worker.execute(code.App.notify)
+            code.mailer("of a client")
+
+            with worker.serve(), pytest.raises(TypeError, match=REFUSAL):
+                code.mailer("of a standby worker")
+
+        code.mailer("after the close")
