@@ -5,6 +5,7 @@ from contextlib import aclosing, closing
 
 import pytest
 from support.applications import node_of, program
+from support.migrations import plan
 
 from dengine_sm import IdempotencyKeyReused, Rejected, connect, connect_async
 from dengine_sm._base.codec import encode
@@ -272,3 +273,32 @@ async def test_the_same_values_for_other_parameters_are_no_retry(tmp_path, param
     async with node_of(new, tmp_path) as node:
         with pytest.raises(IdempotencyKeyReused):
             await node.once("key").execute(new.order, *(5, 0)[: len(new.order.arguments)])
+
+
+@pytest.mark.parametrize(
+    ("parameters", "problems"),
+    [
+        (WITH_TIP, []),
+        (
+            "item: str, tip: int, discount: int = 0",
+            [
+                "order: a timer will call it with other arguments: missing a required argument: 'tip'"
+            ],
+        ),
+    ],
+)
+def test_plan_knows_whether_a_later_version_takes_the_call_of_a_timer(
+    tmp_path, parameters, problems
+):
+    remind = """
+    @command
+    def remind(self) -> None:
+        self.call_later(timedelta(9), Shop.order, "chair", 5)
+    """
+    first = source_of(OLD) + remind
+    old = program(HEAD, first)
+    new = program(HEAD, first, source_of(parameters, "class Shop(Shop, version=2):"))
+    with connect(old.Shop, tmp_path) as shop, shop.serve():
+        shop.execute(old.Shop.remind)
+
+    assert plan(new, tmp_path, code=len(problems))["problems"] == problems
