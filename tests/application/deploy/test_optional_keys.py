@@ -84,9 +84,11 @@ class User(TypedDict):
 
 SEND = []
 
-@task(attempts=1)
 async def save(key: int, user: User) -> None:
     await SEND[0](key, user)
+
+save.__module__ = "in_both_releases"
+save = task(attempts=1)(save)
 
 class Shop(Machine):
     users: dict[int, User]
