@@ -282,7 +282,8 @@ async def test_the_same_values_for_other_parameters_are_no_retry(tmp_path, param
         (
             "item: str, tip: int, discount: int = 0",
             [
-                "order: a timer will call it with other arguments: missing a required argument: 'tip'"
+                "order: a timer will call it with other arguments: "
+                "missing a required argument: 'tip'"
             ],
         ),
     ],
