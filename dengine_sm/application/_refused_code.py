@@ -133,9 +133,10 @@ class RefusedCode(Enum):
     )
     """A factory makes several tasks of one name.
 
-    A stored task finds its function by name, so `after_commit` refuses all but the last one, and a
-    command cannot make another. Define one task, and pass what differs as an argument. A test's
-    fixture may define its task again for each test, and pending runs then get the new function.
+    A stored task finds its function by name, so `after_commit` refuses all but the last one. A
+    command cannot make another, nor can a process that serves pending runs or stands by for them.
+    Define one task, and pass what differs as an argument. A test's fixture may define its task
+    again after the last test has closed its connection; pending runs then get the new function.
     """
 
     def text(self, *details: str, function: Any = None) -> str:
