@@ -39,12 +39,13 @@ def fields_beside_extras(old: Binding) -> dict[str, list[RecordField]]:
     """
     found: dict[str, list[RecordField]] = {}
     for path, types in old.merge.added_fields.items():
-        stored_names = [key for key in old.stored["fields"] if path.startswith(f"{key}.")]
+        # The path cannot simply be split at its first dot, because a stored name may contain a dot.
+        holder = max((key for key in old.stored["fields"] if path.startswith(f"{key}.")), key=len)
         for model in types:
             if isinstance(model, Model) and pydantic_support.EXTRA in model.attributes:
-                names = [name for name in model.fields if path.endswith(f".{model.keys[name]}")]
-                added = found.setdefault(max(stored_names, key=len), [])
-                added += [RecordField(model, name) for name in names]
+                for name in model.fields:
+                    if path.endswith(f".{model.keys[name]}"):
+                        found.setdefault(holder, []).append(RecordField(model, name))
     return found
 
 

@@ -135,10 +135,17 @@ class InitialValues:
 
         That finds a loop over another field, whose body does not run in a new instance.
         """
-        if self._reads:
+        if not self._reads:
+            return
+
+        # The first trial can fail early, by adding a unique row that the data has already. So in
+        # the second, each field that `__init__` fills is that of a new instance.
+        for own_fields in self.names, self.names | filled_fields(self.cls, self._rows):
             stored = Scope(binding, Overlay(rows))
-            contents = _Trial(self.cls, self.names, partial(getattr, stored.machine)).contents
-            self._require_as_before_read(contents, contents.keys())
+            trial = _Trial(self.cls, own_fields, partial(getattr, stored.machine))
+            self._require_as_before_read(trial.contents, trial.contents.keys() & self.names)
+            if not trial.has_failed:
+                break
 
     def _require_as_before_read(self, contents: dict[str, bytes], names: Collection[str]) -> None:
         used = ", ".join(self._blind.used)
@@ -194,11 +201,11 @@ class _Trial:
     def _run(self) -> None:
         NEW_SCOPE.set(self._new_scope)
         failed = True
-        with suppress(Exception):
+        with suppress(Exception, _ReadError):
             self._cls()
             failed = False
 
-        with suppress(Exception):  # A record in a new field may hold an unknown value.
+        with suppress(Exception, _ReadError):  # A record in a new field may hold an unknown value.
             if self._scope is not None:
                 self.contents = _contents(self._cls, self._scope.commit(), self.names)
             self.has_failed = failed
@@ -258,8 +265,8 @@ class _TrialTimers(Timers):
         return _Unknown()
 
 
-class _ReadError(Exception):
-    """`__init__` needs a value of a field that is not new."""
+class _ReadError(BaseException):
+    """`__init__` needs a value of a field that is not new; `except Exception` must not hide it."""
 
 
 def _unknown_value(cls: MachineClass, name: str) -> _Unknown:

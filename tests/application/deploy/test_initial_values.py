@@ -108,10 +108,14 @@ def test_what_init_does_to_stored_fields_is_left_out(init):
     )
 
 
-def test_a_new_field_that_init_leaves_alone_is_no_reason_to_refuse():
+@pytest.mark.parametrize("rest", ["", "self.tax = {}; self.staff = {}; self.note = ''"])
+def test_a_new_field_that_keeps_its_default_is_no_reason_to_refuse(rest):
+    fields = f"{TAX}; staff: Table[int, User]; note: str = ''"
     init = "self.users.add(User('root'))\nfor user in self.users.values(): self.sold += 1"
 
-    assert after_deploy(release(TAX, init)).ask("self.tax, self.sold") == ({}, 7)
+    found = after_deploy(release(fields, f"{init}\n{rest}"))
+
+    assert found.ask("self.tax, self.sold") == ({}, 7)
 
 
 @pytest.mark.parametrize(
@@ -123,6 +127,8 @@ def test_a_new_field_that_init_leaves_alone_is_no_reason_to_refuse():
         ("self.tax = {user.email: 0 for user in self.users.values()}", "users"),
         ("tax = self.tax\nif self.sold: tax['DE'] = 19", "sold"),
         ("self.tax['root'] = self.users.add(User('b'))", "users"),
+        ("self.users.add(User('root'))\nif self.sold: self.tax['DE'] = 19", "users, sold"),
+        ("try: self.tax['DE'] = int(self.sold)\nexcept Exception: pass", "sold"),
         (f"if self.owner is None: {SET_TAX}", "owner"),
         ("self.tax['timer'] = self.call_later(timedelta(1), Shop.do, '')", "timers"),
     ],
