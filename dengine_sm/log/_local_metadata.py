@@ -55,14 +55,11 @@ def readable(node: str) -> str:
 def shown_names(nodes: Iterable[str], host_names: Mapping[str, str]) -> dict[str, str]:
     """Return what a message calls each of some nodes: its `[node] name`, if the log has that.
 
-    The node's own name is added where several of these hosts have the same `[node] name`.
+    A `[node] name` that several of these hosts share is not used, because it tells none apart.
     """
     names = {node: host_names.get(node) or readable(node) for node in nodes}
     counts = Counter(names.values())
-    return {
-        node: name if counts[name] == 1 else f"{name} ({readable(node)})"
-        for node, name in names.items()
-    }
+    return {node: name if counts[name] == 1 else readable(node) for node, name in names.items()}
 
 
 class LocalMetadata:

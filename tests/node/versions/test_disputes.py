@@ -86,7 +86,7 @@ def vote_late(node):
     [
         ({"x/1": "a", "x/2": "b", "x/3": "c"}, "a and b against c, where this node is a"),
         ({"x/1": "a", "x/2": ""}, "a and x/2 against x/3, where this node is a"),
-        ({"x/1": "a", "x/3": "a"}, "a (x/1) and x/2 against a (x/3), where this node is a (x/1)"),
+        ({"x/1": "a", "x/3": "a"}, "x/1 and x/2 against x/3, where this node is x/1"),
     ],
     ids=["named", "unnamed or of 0.15.0", "namesakes"],
 )
