@@ -81,12 +81,17 @@ wallet.execute(b"5")
 threading.Thread(target=go_on).start()
 """
 DURING_A_STOP = """
+def save_slowly():
+    Wallet.in_save = staticmethod(terminate)
+    terminate()
+    time.sleep(0.2)  # an interrupted stop would meanwhile let the process end
+
 outer = connect(Wallet, "./one")
 outer.serve()
 outer.execute(b"5")
 with connect(Wallet, "./two").serve() as inner:
     inner.execute(b"5")
-    Wallet.in_save = staticmethod(terminate)
+    Wallet.in_save = staticmethod(save_slowly)
 hang()
 """
 DURING_A_START = """
@@ -132,7 +137,7 @@ async def main():
     config = NodeConfig(node=NodeSection(data_dir="one"))
     async with NodeBuilder(config).state_machine(Wallet).build() as node:
         try:
-            terminate()
+            asyncio.get_running_loop().call_soon(terminate)
             await node.wait_stopped()
         finally:
             await node.propose(b"5")
