@@ -8,7 +8,6 @@ from tickets.shop import DATA, Shop
 from dengine_sm import connect
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     with connect(Shop, DATA) as shop, shop.serve():
         print("serving", file=sys.stderr)
         signal.pause()
