@@ -57,3 +57,25 @@ async def test_the_methods_of_a_node(tmp_path):
             await node.propose_many(b"{}")
         with naming("read_many([key])"):
             await node.read_many(b"key")
+
+
+async def test_a_key_as_text_is_not_taken_for_damage(tmp_path):
+    config = NodeConfig(NodeSection(data_dir=tmp_path))
+    nested = kv.Transaction((kv.Compare("key", "version", "=", 1),))
+
+    async with NodeBuilder(config).build() as node:
+        await node.propose(kv.encode_command(kv.Put(b"key", b"value")))
+        reads = [
+            lambda: node.read("key"),
+            lambda: node.read_many([b"key", "key"]),
+            lambda: node.range(kv.Range("key")),
+            lambda: node.range_page(kv.Range(b"a", "key"), 1000),
+            lambda: node.read_transaction(kv.Transaction(success=(kv.Range("key"),)), 1000),
+            lambda: node.read_transaction(kv.Transaction(success=(nested,)), 1000),
+            lambda: anext(node.events(1, "key")),
+        ]
+        for read in reads:
+            with naming("expected a key as bytes, observed 'key'"):
+                await read()
+
+        assert await node.read(b"key") == b"value"
