@@ -24,6 +24,7 @@ from dengine_sm.application._model.schema_reader import fields_in
 from dengine_sm.application._model.scope import (
     NEW_SCOPE,
     BareScope,
+    OwnRows,
     Scope,
     filled_fields,
     first_rows,
@@ -37,6 +38,9 @@ from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
 
 FORMER_FIELDS = b"\x01former fields"
+
+_DRAWS = 32
+"""A field counts as constant if this many further instances have the same value in it."""
 
 _BACKFILL = (
     "Remove that from __init__, and compute the value in a command after the deploy, like the "
@@ -86,23 +90,44 @@ class InitialValues:
     def __init__(self, cls: MachineClass, names: frozenset[str], *, has_secrets: bool) -> None:
         self.cls = cls
         self.names = names
-        try:
-            self._rows = outside_of_calls(partial(first_rows, cls))
-        except Exception as exc:  # `__init__` may raise anything.
-            cause = without_text(exc) if has_secrets else exc
-            problem = f"{min(names)}: is new, and {cls.__name__}.__init__ raises {cause!r}"
-            advice = "A new field gets the value of a new instance, so correct __init__"
-            raise _refusal([problem], advice) from cause
-
-        initial = _contents(cls, self._rows, names)
+        self._has_secrets = has_secrets
+        self._rows = self._new_rows()
+        self._initial = initial = _contents(cls, self._rows, names)
         self.filled = sorted(initial)
         """The new fields in which `__init__` leaves something else than the default."""
 
         # This trial ends at the first read of another field, so what it has stored by then is safe.
-        self._blind = _Trial(cls, names, partial(_unknown_value, cls))
-        self._reads = self._blind.has_failed or self._blind.contents.keys() != initial.keys()
+        self._blind = blind = _Trial(cls, names, partial(_unknown_value, cls))
+        self._reads = blind.has_failed or self._has_unnoticed_read()
         if self._reads:
-            self._require_as_before_read(initial, initial.keys() | self._blind.contents.keys())
+            self._require_as_before_read(initial, initial.keys() | blind.contents.keys())
+
+    def _new_rows(self) -> OwnRows:
+        """Return the rows of another new instance."""
+        try:
+            return outside_of_calls(partial(first_rows, self.cls))
+        except Exception as exc:  # `__init__` may raise anything.
+            cause = without_text(exc) if self._has_secrets else exc
+            init = f"{self.cls.__name__}.__init__"
+            problem = f"{min(self.names)}: is new, and {init} raises {cause!r}"
+            advice = "A new field gets the value of a new instance, so correct __init__"
+            raise _refusal([problem], advice) from cause
+
+    def _has_unnoticed_read(self) -> bool:
+        """Tell whether a test that cannot end a trial, such as `is None`, has changed a value."""
+        blind = self._blind
+        return bool(blind.used) and any(
+            blind.contents.get(name) != self._initial.get(name) and not self._is_drawn(name)
+            for name in self.names
+        )
+
+    def _is_drawn(self, name: str) -> bool:
+        """Tell whether the blind trial fills a field in which new instances differ, as a token."""
+        if name not in self._blind.contents or name not in self._initial:
+            return False
+
+        others = (_contents(self.cls, self._new_rows(), self.names) for _ in range(_DRAWS))
+        return any(other.get(name) != self._initial[name] for other in others)
 
     def fill(self, target: Binding, rows: Overlay) -> None:
         """Store the values in rows that have the new schema, to which `target` binds the class."""
@@ -148,15 +173,20 @@ class InitialValues:
                 break
 
     def _require_as_before_read(self, contents: dict[str, bytes], names: Collection[str]) -> None:
-        used = ", ".join(self._blind.used)
         problems = [
-            f"{name}: is new, and {self.cls.__name__}.__init__ fills it after reading stored data "
-            f"({used}), which a new instance does not have"
+            self._problem_of(name)
             for name in sorted(names)
             if contents.get(name) != self._blind.contents.get(name)
         ]
         if problems:
             raise _refusal(problems, _BACKFILL)
+
+    def _problem_of(self, name: str) -> str:
+        subject = f"{name}: is new, and {self.cls.__name__}.__init__"
+        data = f"stored data ({', '.join(self._blind.used)})"
+        if self._is_drawn(name):
+            return f"{subject} gives it another value each time, which may depend on the {data}"
+        return f"{subject} fills it after reading {data}, which a new instance does not have"
 
 
 def _refusal(problems: list[str], advice: str) -> SchemaError:

@@ -130,6 +130,9 @@ def test_a_new_field_that_keeps_its_default_is_no_reason_to_refuse(rest):
         ("self.users.add(User('root'))\nif self.sold: self.tax['DE'] = 19", "users, sold"),
         ("try: self.tax['DE'] = int(self.sold)\nexcept Exception: pass", "sold"),
         (f"if self.owner is None: {SET_TAX}", "owner"),
+        ("self.tax['DE'] = 19 if self.owner is None else 7", "owner"),
+        ("self.tax['DE'] = 19 if self.users.get(1) is None else 7", "users"),
+        ("if self.owner is None: self.tax[token_hex()] = 19", "owner"),
         ("self.tax['timer'] = self.call_later(timedelta(1), Shop.do, '')", "timers"),
     ],
 )
@@ -138,6 +141,15 @@ def test_a_value_that_depends_on_stored_data_is_refused(init, used):
 
     with pytest.raises(SchemaError, match=f"{message}.* backfill in examples/recipes/migrations"):
         after_deploy(release(TAX, init))
+
+
+def test_a_token_is_refused_only_if_init_reads_stored_data():
+    def deploy(rest):
+        return after_deploy(release("token: str = ''", f"self.token = token_hex(); {rest}"))
+
+    assert deploy("self.users.add(User('b'))").ask("len(self.token)") == 64
+    with pytest.raises(SchemaError, match=r"another value each time, .* stored data \(sold\)"):
+        deploy("self.sold += 1")
 
 
 def test_an_init_that_raises_is_named():
