@@ -150,6 +150,7 @@ class Prices(Machine):
         self.rate = rate
 
     @query
+    {decorator}
     def price(self, size: int) -> int:
         return self._area(size) * self._rate()
 
@@ -175,7 +176,7 @@ class Prices(Machine):
 def test_a_private_cache_is_told_to_use_functools(cache):
     source = PRICES.format(cache=cache, decorator="", area="self._cache.setdefault(size, size**2)")
 
-    with pytest.raises((TypeError, AttributeError, CommandFailed), match=CACHE):
+    with pytest.raises((TypeError, AttributeError, CommandFailed), match=f"{CACHE}, below @query"):
         program(source).Prices().price(3)
 
 

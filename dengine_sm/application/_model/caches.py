@@ -13,7 +13,10 @@ from functools import cached_property, lru_cache, partial, wraps
 from types import FunctionType
 from typing import Any
 
-FOR_A_CACHE = "In place of a cache, put @functools.cache on the method that computes its values"
+FOR_A_CACHE = (
+    "In place of a cache, put @functools.cache on the method that computes its values, below "
+    "@query if it has that"
+)
 """The advice for an attribute that a query fills, and that is not meant to be stored."""
 
 _CACHED_FUNCTION: Any = type(lru_cache(0)(len))
