@@ -1,9 +1,12 @@
 """A deploy that declares a field beside a stored extra key which the field cannot take."""
 
+import json
+
 import pytest
 from support.migrations import deployed, plan, rows_of, served, shop
 
 from dengine_sm import connect
+from dengine_sm.application._inspect.dump import without_code
 from dengine_sm.application._model.binding import Limits
 from dengine_sm.application._model.schema_change import Target
 from dengine_sm.application._runtime.dry_run import Rehearsal
@@ -69,6 +72,16 @@ def test_a_key_that_is_stored_after_the_first_check_is_found():
 
     with pytest.raises(SchemaError, match=rf"^users\[2\]: {MISFIT}"):
         rehearsal.changes(rows, Target(1))
+
+
+def test_a_dump_has_the_value_that_a_new_field_takes_from_a_key_unless_it_is_secret():
+    new = release(f"{FLAG}; pin: pydantic.SecretStr | None = None")
+    rows = rows_of(release(), "self.users.add(User(is_admin=True, pin='1234'))")
+
+    *_, line = b"".join(without_code(deployed(new, rows).rows, "Shop")).splitlines()
+
+    assert json.loads(line)["value"]["is_admin"] is True
+    assert b"1234" not in line
 
 
 def test_another_name_leaves_the_key_alone():
