@@ -11,6 +11,7 @@ from simulation.journal import UncomparedLines
 from simulation.world import current
 
 from dengine_sm import Node, SimpleStateMachine, StateDivergenceError
+from dengine_sm.log._records import Activity, Duty
 
 pytestmark = pytest.mark.slow
 
@@ -98,6 +99,20 @@ async def test_a_tie_waits_for_a_slow_host_that_is_stopping(cluster):
 
     assert "The majority publishes" in await failure_of(wrong, 2)
     assert await fees_on(first) == [1]
+
+
+@scenario
+async def test_a_tie_waits_for_a_host_whose_save_stops_its_heartbeats(cluster):
+    first, slow, wrong = await join(cluster, Right, Right, Edited)
+    saving = Duty(Right.snapshot_format, Activity.SAVES)
+    await slow.call(lambda node: node._core.snapshotter.turns.log.tell_duty(saving))
+
+    with slow.paused():  # as in a `save` that holds the GIL
+        await add_line(first)
+        await asyncio.sleep(20)
+
+    assert "The majority publishes" in await failure_of(wrong, 5)
+    assert [await fees_on(host) for host in (first, slow)] == [[1]] * 2
 
 
 @scenario
