@@ -93,14 +93,13 @@ def test_a_call_in_save_does_not_hold_up_the_stop(data, caplog):
     assert "would wait for itself" in caplog.text
 
 
-def test_a_call_in_load_is_named_at_the_start(data, caplog):
+def test_a_call_in_load_is_named_at_the_start(data):
     with connect(Sum, data).serve() as earlier:
         earlier.execute(b"add 1")
     own = connect(calling("load", lambda: own.query(b"total")), data)
 
-    with own.serve():
-        assert own.query(b"total") == b"1"  # from a replay
-        assert "would wait for itself" in caplog.text
+    with pytest.raises(DEngineError, match=r"cannot load the sound snapshot.*wait for itself"):
+        own.serve()
 
 
 def test_a_call_in_the_loaders_trial_is_refused(data):

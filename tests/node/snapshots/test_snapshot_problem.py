@@ -1,6 +1,7 @@
 """A snapshot that fails for any reason shows in the status and its metric, until one succeeds."""
 
 import errno
+import logging
 
 import pytest
 from node.scripted_snapshots import add_snapshots, stored
@@ -72,8 +73,10 @@ async def test_a_save_that_raises_shows(virtual_time, start, is_shared):
     ],
 )
 async def test_twenty_methods_serve_on_after_a_failed_periodic_snapshot(
-    virtual_time, start, script, is_shared, error, expected
+    virtual_time, start, script, caplog, is_shared, error, expected
 ):
+    # A worker of pytest-xdist crashes on a captured log that is not valid in UTF-8.
+    caplog.set_level(logging.CRITICAL, "dengine_sm")
     eager = SnapshotSection(min_log_bytes=1)
     node = await start("a", script.machine(), is_shared=is_shared, snapshot=eager)
     script.failures["a"] = error
