@@ -4,6 +4,9 @@ Newer code has added these fields. If a command reads a record and passes it to 
 record keeps its values in them. The stored signature of the timer or task then has the shapes of
 the fields, and lists them in `RecordShape.carried`, so that code with or without the fields can
 read the arguments. This module also encodes the calls that a task makes.
+
+If a command's caller does not know an optional key of a `TypedDict`, the stored signature lacks
+that key too. The timer or task then counts as older code, and cannot erase the key.
 """
 
 from __future__ import annotations
@@ -16,16 +19,19 @@ import attrs
 
 from dengine_sm.application._types.base import Graph, Type
 from dengine_sm.application._types.copies import lost
+from dengine_sm.application._types.optional_keys import OptionalKey, has_key, optional_keys_in
 from dengine_sm.application._types.record_origins import (
     ORIGINS,
     PASSED_ON,
     TASK_ORIGINS,
     OlderArguments,
+    Omitted,
     Origins,
 )
 from dengine_sm.application._types.scalars import Codec
 from dengine_sm.application._types.shapes import (
     RecordShape,
+    Shape,
     StoredShape,
     parse_shape,
     serialize_shape,
@@ -39,15 +45,22 @@ def passed_on(
     """Encode a timer's or task's arguments, including the stored fields that their classes lack.
 
     `data` is the encoding of `args` without such fields. The result is a pair: the data to store,
-    and the shape of each argument, extended by these fields. If no argument has such a field, the
-    second item is None.
+    and the shape of each argument, extended by these fields, and without the optional keys that the
+    command's caller does not know. If the shapes are those of `types`, the second item is None.
     """
     if (origins := ORIGINS.get()) is None:
         return data, None
     carried = origins.carried
     carried.clear()
     data = _encoded(types, args)
-    return data, [_shape_with(type_, carried) for type_ in types] if carried else None
+
+    pairs = zip(types, data, strict=True)
+    absent_keys = [_absent_in(type_, value, origins.unknown_keys) for type_, value in pairs]
+    if not carried and not any(absent_keys):
+        return data, None
+
+    described = zip(types, absent_keys, strict=True)
+    return data, [_shape_with(type_, carried, absent) for type_, absent in described]
 
 
 def carries_fields(stored: StoredShape) -> bool:
@@ -114,8 +127,24 @@ def _tracing_codec(type_: Type) -> Codec:
     return type_.codec_for(shape)
 
 
-def _shape_with(type_: Type, carried: dict[str, dict[str, StoredShape]]) -> StoredShape:
-    shape = type_.graph({})
+def _absent_in(type_: Type, data: object, unknown_keys: Omitted) -> list[OptionalKey]:
+    """Return those of the `unknown_keys` that an argument's type has, and its data lacks."""
+    if not unknown_keys:
+        return []
+
+    keys, _ = optional_keys_in([type_])
+    unknown = [optional for optional in keys if (optional.record.cls, optional.key) in unknown_keys]
+    return [optional for optional in unknown if not has_key(data, optional.key)]
+
+
+def _shape_with(
+    type_: Type, carried: dict[str, dict[str, StoredShape]], absent_keys: Sequence[OptionalKey]
+) -> StoredShape:
+    shapes: Graph = {}
+    shape = type_.graph(shapes)
+    for record, key in absent_keys:
+        _remove_key(shapes[record], key)
+
     for part in shape.reachable():
         if isinstance(part, RecordShape) and (field_shapes := carried.get(part.name)):
             added = {
@@ -124,3 +153,11 @@ def _shape_with(type_: Type, carried: dict[str, dict[str, StoredShape]]) -> Stor
             }
             part.become(attrs.evolve(part, fields={**part.fields, **added}, carried=[*added]))
     return serialize_shape(shape)
+
+
+def _remove_key(shape: Shape, key: str) -> None:
+    assert isinstance(shape, RecordShape)
+    fields = {name: field for name, field in shape.fields.items() if name != key}
+    compared = {name: has_function for name, has_function in shape.compared.items() if name != key}
+    optional = [name for name in shape.optional if name != key]
+    shape.become(attrs.evolve(shape, fields=fields, compared=compared, optional=optional))

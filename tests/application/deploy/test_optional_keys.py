@@ -1,5 +1,7 @@
 """A `TypedDict` that gains an optional key, which older callers must not erase."""
 
+from functools import partial
+
 import pytest
 from support.applications import node_of, program
 from support.migrations import shop
@@ -15,6 +17,7 @@ from dengine_sm.node import NodeBuilder
 BODY = """users: dict[int, User]
         @command
         def put(self, key: int, user: User) -> None: self.users[key] = user"""
+NICK = "nick: NotRequired[str]"
 NICKED = {"name": "a", "nick": "n"}
 
 
@@ -26,7 +29,7 @@ def release(more=""):
 @pytest.fixture
 async def service(tmp_path):
     """The old and the new class, and a node of the new one. Only user 1 has the new key."""
-    old, new = release(), release("nick: NotRequired[str]")
+    old, new = release(), release(NICK)
     async with node_of(old, tmp_path) as node:
         await node.execute(old.put, 2, {"name": "b", "age": 5})
         await node.execute(old.do, "self.call_later(timedelta(9), Shop.put, 1, {'name': 'timer'})")
@@ -76,6 +79,7 @@ async def test_an_older_timer_does_not_erase_the_key(service):
 
 
 TASKS = """
+from datetime import timedelta
 from typing import NotRequired, TypedDict
 from dengine_sm import PermanentError, after_commit, on_failure, task
 
@@ -101,6 +105,10 @@ class Shop(Machine):
     def put_later(self, key: int, user: User) -> None:
         after_commit(save, key, user)
 
+    @command
+    def put_by_timer(self, key: int, user: User) -> None:
+        self.call_later(timedelta(), Shop.put, key, user)
+
     @on_failure(save)
     @command
     def give_up(self, key: int, user: User) -> None:
@@ -114,12 +122,13 @@ class Shop(Machine):
 """
 
 
+def release_with_task(monkeypatch, more):
+    monkeypatch.setattr(Task, "_known", {})
+    return program("from dengine_sm.application import pending_tasks", TASKS.format(more=more))
+
+
 @pytest.mark.parametrize("is_encoded", [True, False])
 async def test_only_an_older_task_leaves_the_key_alone(tmp_path, monkeypatch, is_encoded):
-    def release_with_task(more):
-        monkeypatch.setattr(Task, "_known", {})
-        return program("from dengine_sm.application import pending_tasks", TASKS.format(more=more))
-
     def node_without_tasks(code):
         config = NodeConfig(node=NodeSection(data_dir=tmp_path, run_tasks=False))
         return NodeBuilder(config).state_machine(code.Shop).build()
@@ -130,11 +139,11 @@ async def test_only_an_older_task_leaves_the_key_alone(tmp_path, monkeypatch, is
         else:
             await node.execute(new.Shop.put, key, user)
 
-    old = release_with_task("")
+    old = release_with_task(monkeypatch, "")
     async with node_without_tasks(old) as node:
         for key in 1, 2:
             await node.execute(old.Shop.put_later, key, {"name": "old task"})
-    new = release_with_task("nick: NotRequired[str]")
+    new = release_with_task(monkeypatch, NICK)
     new.SEND.append(send)
     async with node_without_tasks(new) as node:
         for key in 1, 3:
@@ -147,3 +156,20 @@ async def test_only_an_older_task_leaves_the_key_alone(tmp_path, monkeypatch, is
 
     # Neither the older task nor the command that runs for its failure has erased the key.
     assert users == {1: NICKED, 2: {"name": "old task"}, 3: {"name": "new task"}}
+
+
+@pytest.mark.parametrize("job", ["put_later", "put_by_timer"])
+async def test_a_job_does_not_erase_the_key_for_an_older_caller(tmp_path, monkeypatch, job):
+    old, new = release_with_task(monkeypatch, ""), release_with_task(monkeypatch, NICK)
+    node = node_of(new.Shop, tmp_path)
+    new.SEND.append(partial(node.execute, new.Shop.put))
+
+    async with node:
+        for key in 1, 3:
+            await node.execute(new.Shop.put, key, NICKED)
+        for key, caller, name in (1, old, "old"), (2, old, "old"), (3, new, "new"):
+            call = getattr(caller.Shop, job)
+            result_of(call, await node.propose(call.to_bytes((key, {"name": name}), {})))
+        users = await until_result(lambda: node.query(new.Shop.settled), bool)
+
+    assert users == {1: NICKED, 2: {"name": "old"}, 3: {"name": "new"}}
