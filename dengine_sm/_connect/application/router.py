@@ -39,9 +39,10 @@ class MachineRouter(Router):
 
     def _stands_by(self, module: str, name: str) -> bool:
         """Tell whether this process would take over the tasks of another, which it cannot see."""
-        assert self.worker is not None
-        own = self.worker.own
-        return own.primary is not None and not own.is_client
+        worker = self.worker
+        assert worker is not None
+        is_serving = worker.has_been_ready and not worker.own.is_client
+        return is_serving and worker.node is None and worker.directory.config.node.run_tasks
 
     def prepare_close(self) -> None:
         """Before a close, abandon the check of this process's deploy, unless a call is active."""

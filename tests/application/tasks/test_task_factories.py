@@ -1,10 +1,13 @@
 """A factory that makes a task again, while the process serves."""
 
+from contextlib import suppress
+
 import pytest
 from support.applications import program
 from support.polling import until
 
 from dengine_sm import connect
+from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm.application import Task
 
 MAILER = """
@@ -71,3 +74,33 @@ def test_a_worker_that_stands_by_cannot_replace_a_function(code, tmp_path):
                 code.mailer("of a standby worker")
 
         code.mailer("after the close")
+
+
+def test_a_worker_that_takes_over_cannot_replace_a_function(code, tmp_path, monkeypatch):
+    note_lock = WorkerState.note_lock
+
+    def make_task_before_start(worker):
+        with suppress(TypeError):
+            code.mailer("second")
+        note_lock(worker)
+
+    code.MAY_SEND.set()
+    with connect(code.App, tmp_path, run_tasks=False) as primary:
+        primary.serve()
+        primary.execute(code.App.notify)
+        with connect(code.App, tmp_path) as worker, worker.serve():
+            monkeypatch.setattr(WorkerState, "note_lock", make_task_before_start)
+            primary.close()
+            until(lambda: code.SENT)
+
+    assert code.SENT == ["first"]
+
+
+def test_a_worker_that_runs_no_tasks_may_replace_a_function(code, tmp_path):
+    primary, worker = (connect(code.App, tmp_path, run_tasks=False) for _ in range(2))
+
+    with primary, primary.serve(), worker, worker.serve():
+        code.mail = code.mailer("second")
+        worker.execute(code.App.notify)
+
+        assert not worker.query(code.App.is_done)
