@@ -89,6 +89,14 @@ class EncodedArguments:
             {new: self.defaults[old] for new, old in enumerate(kept) if old in self.defaults},
         )
 
+    def without_inner_defaults(self) -> EncodedArguments | None:
+        """Return the arguments that differ from their defaults, or None if these come first."""
+        values = enumerate(self.values)
+        names = [self.names[at] for at, value in values if not self._is_default(at, value)]
+        if names == [*self.names[: len(names)]]:
+            return None
+        return self.in_order(names)
+
     def _is_default(self, position: int, value: object) -> bool:
         if position not in self.defaults:
             return False

@@ -303,3 +303,20 @@ def test_plan_knows_whether_a_later_version_takes_the_call_of_a_timer(
         shop.execute(old.Shop.remind)
 
     assert plan(new, tmp_path, code=len(problems))["problems"] == problems
+
+
+@pytest.mark.parametrize("first_caller", ["old", "new"])
+async def test_old_code_finds_the_result_of_code_with_an_inserted_parameter(tmp_path, first_caller):
+    old, new = release(OLD), release(WITH_TIP)
+    caller = old if first_caller == "old" else new
+    async with node_of(new, tmp_path) as node:
+        await node.propose(caller.order.to_bytes(("chair",), {"discount": 5}, "key"))
+        await node.once("with a tip").execute(new.order, "chair", 1, 5)
+
+    async with node_of(old, tmp_path) as node:
+        observed = await node.once("key").execute(old.order, "chair", 5)
+        for key, discount in ("key", 0), ("key", 6), ("with a tip", 5), ("with a tip", 1):
+            with pytest.raises(IdempotencyKeyReused):
+                await node.once(key).execute(old.order, "chair", discount)
+
+    assert observed == "discount=5 item=chair tip=0"
