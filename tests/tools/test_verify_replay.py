@@ -55,6 +55,10 @@ class Forgetful(Raised):
         self.total = {"0": 0}[path.read_text()]  # passes the loader's trial
 
 
+class LoadsOnlyZero(Till):
+    load = Forgetful.load
+
+
 TwentyMethods = wallet(1)
 Limited = wallet(1, accepts=lambda _, entry: int(entry.data) < 100)
 
@@ -195,6 +199,12 @@ def test_a_continuous_backup_has_the_answers(tmp_path):
     assert replay(Till, backup, "--branch", 1)["compared"] == 3
     assert replay(Dearer, backup, code=1)["difference"]
     assert "has no branch 2" in cli(*words_for(Till, backup), "--branch", 2, code=3).stderr
+
+
+def test_code_that_cannot_load_the_newest_snapshot_fails_it_like_a_start(where):
+    run(Till, where, b"100")
+
+    assert "cannot install the snapshot" in cli(*words_for(LoadsOnlyZero, where), code=4).stderr
 
 
 def test_a_scratch_path_that_looks_like_a_secret_hides_no_cause(tmp_path, monkeypatch):
