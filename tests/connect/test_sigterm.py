@@ -159,6 +159,29 @@ async def main():
 
 asyncio.run(main())
 """
+NODE_THAT_IS_LEAVING = """
+async def main():
+    config = NodeConfig(node=NodeSection(data_dir="one"))
+    async with NodeBuilder(config).state_machine(Wallet).build() as node:
+        await node.propose(b"5")
+        signal.raise_signal(signal.SIGTERM)  # as uvicorn does when its `serve()` returns
+
+asyncio.run(main())
+"""
+NODE_OF_AN_ENDED_TASK = """
+from contextlib import AsyncExitStack
+
+async def main():
+    config = NodeConfig(node=NodeSection(data_dir="one"))
+    node = NodeBuilder(config).state_machine(Wallet).build()
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(stack.enter_async_context(node))
+        await node.propose(b"5")
+        asyncio.get_running_loop().call_soon(terminate)
+        await asyncio.Future()
+
+asyncio.run(main())
+"""
 AROUND_UVICORN = """
 import uvicorn
 
@@ -206,6 +229,8 @@ def saved_totals(directory):
         pytest.param(ASYNC, ["one", "two"], id="async"),
         pytest.param(NODE, ["one"], id="node"),
         pytest.param(NODE_THAT_GOES_ON, ["one"], id="node that goes on"),
+        pytest.param(NODE_THAT_IS_LEAVING, ["one"], id="node that is leaving"),
+        pytest.param(NODE_OF_AN_ENDED_TASK, ["one"], id="node of an ended task"),
         pytest.param(AROUND_UVICORN, ["one"], id="uvicorn"),
     ],
 )
@@ -222,6 +247,40 @@ def test_a_block_sees_one_system_exit_and_no_thread_is_joined(tmp_path):
 
     assert (ended.returncode, ended.stdout, ended.stderr) == (-signal.SIGTERM, "143\n", "")
     assert saved_totals(tmp_path) == {"one": "5"}
+
+
+TASK_ON_A_SHARED_LOOP = """
+from datetime import timedelta
+from dengine_sm import Machine, after_commit, command, task
+
+has_begun = asyncio.Event()
+
+@task(shutdown_grace=timedelta(seconds=50))
+async def send() -> None:
+    has_begun.set()
+    await asyncio.sleep(0.2)  # an interrupted stop would meanwhile cancel this task
+    print("sent")
+
+class Outbox(Machine):
+    @command
+    def post(self) -> None:
+        after_commit(send)
+
+async def main():
+    async with connect_async(Outbox, "./one").serve(share_loop=True) as outbox:
+        await outbox.execute(Outbox.post)
+        await has_begun.wait()
+        signal.raise_signal(signal.SIGTERM)
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_task_keeps_its_grace_if_the_signal_comes_as_the_block_ends(tmp_path):
+    ended = run(PRELUDE + TASK_ON_A_SHARED_LOOP, tmp_path)
+
+    assert (ended.returncode, ended.stdout, ended.stderr) == (-signal.SIGTERM, "sent\n", "")
 
 
 @pytest.mark.slow

@@ -54,6 +54,8 @@ logger = logging.getLogger("dengine_sm")
 @attrs.define
 class _Service:
     stop: Callable[[], None]
+    loop: asyncio.AbstractEventLoop | None
+    """The program's event loop, if the service cannot stop without it."""
     is_of_main_thread: bool = False
     tasks: WeakSet[asyncio.Task[object]] = attrs.Factory(WeakSet)
     """The main thread's asyncio tasks that have begun serving."""
@@ -71,13 +73,15 @@ class Termination:
 
     # Services
 
-    def add(self, key: object, stop: Callable[[], None]) -> None:
+    def add(
+        self, key: object, stop: Callable[[], None], loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
         """Note that the caller begins a service, or joins the service that has this key.
 
         `stop` may be called in any thread. It is called again until `removing(key)` has ended, or
-        until it raises.
+        until it raises. `loop` is the program's event loop, if `stop` needs it.
         """
-        service = self._services.setdefault(key, _Service(stop))
+        service = self._services.setdefault(key, _Service(stop, loop))
         if not is_main_thread():
             return
 
@@ -134,6 +138,20 @@ class Termination:
             self.release_signal()
             self._interrupt_if_due()
 
+    async def shield(self, stop: asyncio.Future[None]) -> None:
+        """Await a stop like `asyncio.shield`; after SIGTERM, a cancellation waits for that stop.
+
+        The signal's cancellation can reach a task that has already begun to stop, and the process
+        ends with that task. Uvicorn, for one, raises the signal again just before it returns.
+        """
+        try:
+            await asyncio.shield(stop)
+        except asyncio.CancelledError:
+            while self.has_begun and not stop.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([stop])
+            raise
+
     def _main_services(self) -> list[_Service]:
         return [service for service in self._services.copy().values() if service.is_of_main_thread]
 
@@ -165,12 +183,18 @@ class Termination:
         except RuntimeError:  # the main thread has ended, so there is nothing left to interrupt
             self.end()
 
-        tasks = {task for service in self._main_services() for task in service.tasks}
+        services = self._main_services()
+        tasks = {task for service in services for task in service.tasks}
         loop = running_loop()
         serving_tasks = [task for task in tasks if task.get_loop() is loop and not task.done()]
-        if loop is None or not serving_tasks:
+        if loop is not None and serving_tasks:
+            loop.call_soon_threadsafe(_cancel_and_exit, serving_tasks)
+        elif loop is not None and any(service.loop is loop for service in services):
+            # The task that has entered a node's block has ended, as one of `asyncio.gather` does.
+            # `SystemExit` would cancel the tasks that this node needs for its stop.
+            _thread.start_new_thread(self.end, ())
+        else:
             raise SystemExit(TERMINATED)
-        loop.call_soon_threadsafe(_cancel_and_exit, serving_tasks)
 
     def _end_after_grace(self) -> None:
         time.sleep(_GRACE_S)
