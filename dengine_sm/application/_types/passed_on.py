@@ -6,12 +6,13 @@ the fields, and lists them in `RecordShape.carried`, so that code with or withou
 read the arguments. This module also encodes the calls that a task makes.
 
 If a command's caller does not know an optional key of a `TypedDict`, the stored signature lacks
-that key too. The timer or task then counts as older code, and cannot erase the key.
+that key too. The timer or task then counts as older code, and cannot erase the key. The same holds
+for a key that is both carried and optional: some records have passed it along, and others lack it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -19,7 +20,7 @@ import attrs
 
 from dengine_sm.application._types.base import Graph, Type
 from dengine_sm.application._types.copies import lost
-from dengine_sm.application._types.optional_keys import OptionalKey, has_key, optional_keys_in
+from dengine_sm.application._types.optional_keys import OptionalKey, optional_keys_in
 from dengine_sm.application._types.record_origins import (
     ORIGINS,
     PASSED_ON,
@@ -36,7 +37,7 @@ from dengine_sm.application._types.shapes import (
     parse_shape,
     serialize_shape,
 )
-from dengine_sm.application._types.structures import Structure
+from dengine_sm.application._types.structures import Structure, TypedKeys
 
 
 def passed_on(
@@ -59,8 +60,8 @@ def passed_on(
     if not carried and not any(absent_keys):
         return data, None
 
-    described = zip(types, absent_keys, strict=True)
-    return data, [_shape_with(type_, carried, absent) for type_, absent in described]
+    described = zip(types, data, absent_keys, strict=True)
+    return data, [_shape_with(type_, value, carried, absent) for type_, value, absent in described]
 
 
 def carries_fields(stored: StoredShape) -> bool:
@@ -128,22 +129,46 @@ def _tracing_codec(type_: Type) -> Codec:
 
 
 def _absent_in(type_: Type, data: object, unknown_keys: Omitted) -> list[OptionalKey]:
-    """Return those of the `unknown_keys` that an argument's type has, and its data lacks."""
+    """Return those of the `unknown_keys` that a record in an argument's data lacks."""
     if not unknown_keys:
         return []
 
+    shapes: Graph = {}
+    shape = type_.graph(shapes)
     keys, _ = optional_keys_in([type_])
-    unknown = [optional for optional in keys if (optional.record.cls, optional.key) in unknown_keys]
-    return [optional for optional in unknown if not has_key(data, optional.key)]
+    return [
+        OptionalKey(record, key)
+        for record, key in keys
+        if (record.cls, key) in unknown_keys
+        and _is_lacked(key, _records_of(shapes[record], shape, data))
+    ]
+
+
+def _is_lacked(key: str, records: Iterator[dict[str, Any]]) -> bool:
+    return any(key not in values for values in records)
+
+
+def _records_of(record: Shape, shape: Shape, data: Any) -> Iterator[dict[str, Any]]:
+    """Yield each record with the shape `record` in encoded data, at any depth."""
+    if shape is record and data is not None:
+        yield data
+    for _, part, inner in shape.children(data):
+        yield from _records_of(record, part, inner)
 
 
 def _shape_with(
-    type_: Type, carried: dict[str, dict[str, StoredShape]], absent_keys: Sequence[OptionalKey]
+    type_: Type,
+    data: object,
+    carried: dict[str, dict[str, StoredShape]],
+    absent_keys: Sequence[OptionalKey],
 ) -> StoredShape:
     shapes: Graph = {}
     shape = type_.graph(shapes)
     for record, key in absent_keys:
-        _remove_key(shapes[record], key)
+        if any(key in values for values in _records_of(shapes[record], shape, data)):
+            _carry_key(shapes[record], key)
+        else:
+            _remove_key(shapes[record], key)
 
     for part in shape.reachable():
         if isinstance(part, RecordShape) and (field_shapes := carried.get(part.name)):
@@ -151,8 +176,18 @@ def _shape_with(
                 key: parse_shape(field_shapes[key])
                 for key in sorted(field_shapes.keys() - part.fields.keys())
             }
-            part.become(attrs.evolve(part, fields={**part.fields, **added}, carried=[*added]))
+            fields = {**part.fields, **added}
+            part.become(attrs.evolve(part, fields=fields, carried=[*part.carried, *added]))
+
+            if part.kind == TypedKeys.kind:
+                lacked = [key for key in added if _is_lacked(key, _records_of(part, shape, data))]
+                part.become(attrs.evolve(part, optional=[*part.optional, *lacked]))
     return serialize_shape(shape)
+
+
+def _carry_key(shape: Shape, key: str) -> None:
+    assert isinstance(shape, RecordShape)
+    shape.become(attrs.evolve(shape, carried=[*shape.carried, key]))
 
 
 def _remove_key(shape: Shape, key: str) -> None:

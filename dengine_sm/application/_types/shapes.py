@@ -205,7 +205,8 @@ class RecordShape(Shape):
     """The fields that were removed, and that old values may still hold."""
     carried: Sequence[str] = ()
     """For a record in the arguments of a timer or task: the stored fields that were passed along
-    with the record, although the code that scheduled the timer or task did not know them.
+    with the record, although the code that scheduled the timer or task, or its caller, did not know
+    them.
     """
     pending: Sequence[str] = ()
     """The fields that this code adds to the stored type; only their defaults can be written yet."""

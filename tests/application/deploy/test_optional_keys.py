@@ -91,8 +91,12 @@ SEND = []
 async def save(key: int, user: User) -> None:
     await SEND[0](key, user)
 
-save.__module__ = "in_both_releases"
-save = task(attempts=1)(save)
+async def save_all(users: dict[int, User]) -> None:
+    for key, user in users.items():
+        await SEND[0](key, user)
+
+save.__module__ = save_all.__module__ = "in_both_releases"
+save, save_all = map(task(attempts=1), (save, save_all))
 
 class Shop(Machine):
     users: dict[int, User]
@@ -108,6 +112,18 @@ class Shop(Machine):
     @command
     def put_by_timer(self, key: int, user: User) -> None:
         self.call_later(timedelta(), Shop.put, key, user)
+
+    @command
+    def put_all(self, users: dict[int, User | None]) -> None:
+        self.users.update(users)
+
+    @command
+    def put_two_later(self, key: int, user: User) -> None:
+        after_commit(save_all, {{key: user, key + 10: self.users[3]}})
+
+    @command
+    def put_two_by_timer(self, key: int, user: User) -> None:
+        self.call_later(timedelta(), Shop.put_all, {{key: user, key + 10: self.users[3]}})
 
     @on_failure(save)
     @command
@@ -173,3 +189,44 @@ async def test_a_job_does_not_erase_the_key_for_an_older_caller(tmp_path, monkey
         users = await until_result(lambda: node.query(new.Shop.settled), bool)
 
     assert users == {1: NICKED, 2: {"name": "old"}, 3: {"name": "new"}}
+
+
+@pytest.mark.parametrize("job", ["put_two_later", "put_two_by_timer"])
+async def test_a_job_does_not_erase_the_key_beside_a_record_with_it(tmp_path, monkeypatch, job):
+    old, new = release_with_task(monkeypatch, ""), release_with_task(monkeypatch, NICK)
+    call = getattr(old.Shop, job)
+    node = node_of(new.Shop, tmp_path)
+    new.SEND.append(partial(node.execute, new.Shop.put))
+
+    async with node:
+        for key in 1, 3:
+            await node.execute(new.Shop.put, key, NICKED)
+        for key in 1, 2:
+            result_of(call, await node.propose(call.to_bytes((key, {"name": "old"}), {})))
+        users = await until_result(lambda: node.query(new.Shop.settled), bool)
+
+    assert users == {1: NICKED, 2: {"name": "old"}, 3: NICKED, 12: NICKED}
+
+
+async def test_a_task_of_old_code_that_carries_the_key_does_not_erase_it(tmp_path, monkeypatch):
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path, run_tasks=False))
+    old, new = release_with_task(monkeypatch, ""), release_with_task(monkeypatch, NICK)
+
+    async with node_of(old.Shop, tmp_path):
+        pass
+    async with node_of(new.Shop, tmp_path) as node:
+        for key in 1, 3:
+            await node.execute(new.Shop.put, key, NICKED)
+
+    old = release_with_task(monkeypatch, "")
+    async with NodeBuilder(config).state_machine(old.Shop).build() as node:
+        for key in 1, 2:
+            await node.execute(old.Shop.put_two_later, key, {"name": "old"})
+
+    new = release_with_task(monkeypatch, NICK)
+    node = node_of(new.Shop, tmp_path)
+    new.SEND.append(partial(node.execute, new.Shop.put))
+    async with node:
+        users = await until_result(lambda: node.query(new.Shop.settled), bool)
+
+    assert users == {1: NICKED, 2: {"name": "old"}, 3: NICKED, 12: NICKED}
