@@ -11,7 +11,12 @@ import attrs
 
 from dengine_sm._base.codec import encode
 from dengine_sm.application._types.values import Type
-from dengine_sm.application._types.wire_compat import canonical, without_defaults, without_zones
+from dengine_sm.application._types.wire_compat import (
+    canonical,
+    plainest_arguments,
+    without_defaults,
+    without_zones,
+)
 
 
 @attrs.frozen
@@ -25,6 +30,8 @@ class EncodedArguments:
     """The arguments that the caller has sent. It may lack the last parameters."""
     defaults: dict[int, Any]
     """The encoded default of each parameter that has one, by position."""
+    plain: list[Any]
+    """The arguments without their default values; see `Operation.plainest`."""
 
     def digest(self) -> bytes:
         """Return the digest of the command's name and the arguments.
@@ -45,26 +52,14 @@ class EncodedArguments:
         which union member each value is, such as `int` in `int | str`, and is empty without unions.
         """
         tags: list[str] = []
-        plain = zip(self.types, self._plainest(), strict=False)
+        plain = zip(self.types, self.plain, strict=False)
         values = [canonical(type_, data, tags) for type_, data in plain]
         return [_digest_of(self.command, values), _digest_of(self.command, tags) if tags else b""]
 
     def digests_of_0_2(self) -> list[bytes]:
         """Return the digests that 0.2.0 may have stored for this call."""
         zoneless = attrs.evolve(self, values=[*map(without_zones, self.types, self.values)])
-        return [zoneless.digest(), _digest_of(self.command, self._plainest())]
-
-    def _plainest(self) -> list[Any]:
-        """Strip the arguments of their default values.
-
-        A later edit of the code may add a parameter or a record field with a default. Without the
-        defaults, the call looks the same before and after that edit.
-        """
-        plain = [*map(without_defaults, self.types, self.values)]
-        for position, default in reversed(self.defaults.items()):
-            if plain[position:] == [without_defaults(self.types[position], default)]:
-                del plain[position]
-        return plain
+        return [zoneless.digest(), _digest_of(self.command, self.plain)]
 
     def in_order(self, names: Sequence[str]) -> EncodedArguments | None:
         """Return the arguments as a command with the parameters `names` would have got them.
@@ -81,13 +76,11 @@ class EncodedArguments:
         if not all(self._is_default(at, values[at]) for at in values if at not in kept):
             return None
 
-        return EncodedArguments(
-            self.command,
-            kept_names,
-            [self.types[position] for position in kept],
-            [values[position] for position in kept],
-            {new: self.defaults[old] for new, old in enumerate(kept) if old in self.defaults},
-        )
+        types = [self.types[position] for position in kept]
+        kept_values = [values[position] for position in kept]
+        defaults = {new: self.defaults[old] for new, old in enumerate(kept) if old in self.defaults}
+        plain = plainest_arguments(types, defaults, kept_values)
+        return EncodedArguments(self.command, kept_names, types, kept_values, defaults, plain)
 
     def without_inner_defaults(self) -> EncodedArguments | None:
         """Return the arguments that differ from their defaults, or None if these come first."""
