@@ -51,7 +51,7 @@ def test_a_sleeping_watchdog_reports_a_long_command(tmp_path, monkeypatch):
     monkeypatch.setattr(watchdog, "_FIRST_REPORT_S", 0.01)
     reported = []
 
-    def report(text, name, *_):
+    def report(text, name, *_, **__):
         reported.append(name)
         if name == "stall":
             RELEASED.set()

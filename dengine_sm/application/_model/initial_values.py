@@ -17,6 +17,7 @@ from typing import Any, NoReturn, Self
 from dengine_sm._base.codec import encode
 from dengine_sm.application._containers import layout
 from dengine_sm.application._containers.containers import StateList, StateSet
+from dengine_sm.application._containers.layout import FORMER_FIELDS
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
 from dengine_sm.application._model.hidden_text import without_text
@@ -36,8 +37,6 @@ from dengine_sm.application._model.timers import Timers
 from dengine_sm.application.failures import SchemaError, summary_of
 from dengine_sm.storage._overlay import Overlay
 from dengine_sm.storage._rows import Rows
-
-FORMER_FIELDS = b"\x01former fields"
 
 _DRAWS = 32
 """A field counts as constant if this many further instances have the same value in it."""

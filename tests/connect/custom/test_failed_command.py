@@ -142,6 +142,7 @@ def test_no_lines_are_printed_for_a_command_that_was_answered(where, tmp_path, m
         shutil.rmtree(where / "snapshots")
         (where / "STATE").unlink()
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new container"))
+    monkeypatch.setenv("DENGINE_SM__NODE__ACCEPT_REPLAY_UNTIL", "100")  # to skip the snapshot
 
     def load(self, path):
         assert path.read_text() == "0", "only the empty state loads, so the log is replayed"

@@ -33,7 +33,13 @@ from support.wallets import Wallet, total, wallet
 
 from dengine_sm import ClientError, Machine, Survives, after_commit, command, connect, task
 from dengine_sm.config import BackupSection, ServerSection
-from dengine_sm.errors import CommitLogError, DataLossError, DEngineError, ServerError
+from dengine_sm.errors import (
+    CommitLogError,
+    DataLossError,
+    DEngineError,
+    ServerError,
+    StorageFormatError,
+)
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.node._backup import layout, takeover
 from dengine_sm.node._backup.directory import DirectoryTarget
@@ -443,7 +449,7 @@ async def test_the_old_code_starts_again_if_the_new_one_cannot_load_the_last_sna
 
     async with node_on("old", wallet(1)) as old:
         await old.propose(b"5000")
-        with pytest.raises(AssertionError, match="a bug of the new release"):
+        with pytest.raises(StorageFormatError, match="a bug of the new release"):
             await node_on("new", wallet(2, load=load)).start()
 
     async with node_on("again", wallet(1)) as again:
