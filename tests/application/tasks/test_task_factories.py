@@ -9,6 +9,7 @@ from support.polling import until
 from dengine_sm import connect
 from dengine_sm._connect.election.worker import WorkerState
 from dengine_sm.application import Task
+from dengine_sm.application._model import served_tasks
 
 MAILER = """
 import threading
@@ -55,7 +56,9 @@ def test_only_the_function_of_pending_runs_cannot_be_replaced(code, tmp_path):
             code.mailer("second")
         app.execute(code.App.notify)
         code.MAY_SEND.set()
-        until(lambda: app.query(code.App.is_done))
+
+        # A query would show the runs as done a moment before the node has applied that entry.
+        until(lambda: not served_tasks.may_be_pending(code.mail.function.__module__, "mail"))
 
         code.mail = code.mailer("third")
         app.execute(code.App.notify)
