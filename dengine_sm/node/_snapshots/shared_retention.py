@@ -8,15 +8,18 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 import attrs
 
 from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
-from dengine_sm.log._abilities import ClusterLog
 from dengine_sm.log._records import Retention
 from dengine_sm.log._stored_retention import StoredRetention
+
+if TYPE_CHECKING:
+    from dengine_sm.log.shared import SharedLog
 
 _POLL_S = _LAST_TRY_S = 1.0
 
@@ -31,7 +34,7 @@ class SharedRetention:
     """
 
     def __init__(
-        self, stored: StoredRetention, declared: HistorySection | None, log: ClusterLog
+        self, stored: StoredRetention, declared: HistorySection | None, log: SharedLog
     ) -> None:
         self._stored = stored
         self._declared = declared

@@ -26,7 +26,7 @@ async def header_for_backup(core: NodeCore, snapshot: PublishedSnapshot) -> byte
 async def _elapsed_at(core: NodeCore, index: int) -> int:
     """Return the elapsed time of an entry, or the present one if the log does not tell."""
     elapsed_ms = None
-    if (cluster := core.log_abilities.unwrapped) is not None:
+    if (cluster := core.log_abilities.shared) is not None:
         elapsed_ms = cluster.elapsed_at_mark(index)
     elif core.log_abilities.is_embedded_in(core.directory.path):
         elapsed_ms = await in_thread(elapsed_in_log, core.directory.path, index)
@@ -36,7 +36,7 @@ async def _elapsed_at(core: NodeCore, index: int) -> int:
 
 def _retention(core: NodeCore) -> HistorySection:
     role = core.role
-    cluster = core.log_abilities.unwrapped
+    cluster = core.log_abilities.shared
     in_log = HistorySection() if cluster is None else HistorySection(*cluster.retention[1:])
     if not (role.is_temporary or role.is_copy):
         return covering(core.snapshotter.purger.history(), in_log)

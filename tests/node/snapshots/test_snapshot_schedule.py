@@ -177,7 +177,7 @@ async def test_a_log_that_cannot_tell_the_age_of_its_snapshot_goes_by_the_last_m
     node = await start("a", wallet(1))
     core = core_of(node)
     await add_snapshots(node)
-    core.manager.abilities.cluster = None  # as for a plugin's own shared log
+    core.manager.abilities.shared = None  # as for a plugin's own shared log
 
     for passed_s, expected in (200, [1]), (200, [3, 1]):
         core.snapshotter.marked_s -= passed_s
