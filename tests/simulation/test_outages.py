@@ -125,8 +125,8 @@ async def test_a_new_rule_replays_nothing_of_a_host_that_reconnects_late(cluster
             return step == "start"
         steps = {
             "roll call": new.service.node._core.shared._follower.decoder.roll_call,
-            "rehearsal": upgrade._rehearsed,
-            "handover": upgrade._entry_index,
+            "rehearsal": upgrade.handover._rehearsed,
+            "handover": upgrade.handover.entry_index,
         }
         return steps.get(step, True)
 

@@ -59,7 +59,7 @@ async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survive
 
 
 async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 0)
+    monkeypatch.setattr("dengine_sm.node._handover._REHEARSAL_S", 0)
     old = await start("old", wallet(1))
     await old.propose(b"5000")
 
@@ -71,7 +71,7 @@ async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(star
 
 
 async def test_one_old_node_is_enough_for_the_handover(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._upgrade._REHEARSAL_S", 0)
+    monkeypatch.setattr("dengine_sm.node._handover._REHEARSAL_S", 0)
     doomed, healthy = [await start(name, wallet(1)) for name in "ab"]
     await healthy.propose(b"5000")
     monkeypatch.setattr(core_of(doomed).log._manifest, "upload", lambda *_: asyncio.Future())

@@ -16,7 +16,7 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm.errors import StorageFormatError
-from dengine_sm.node import _upgrade as upgrade
+from dengine_sm.node import _handover as upgrade
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import when_due
 
