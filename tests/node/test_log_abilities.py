@@ -1,40 +1,45 @@
-"""The node finds the optional members of its log when it opens it, and keeps them."""
+"""The node finds the optional members of its log once, and a shared log is a `SharedLog`."""
 
-from functools import cached_property
+import re
+import sys
 
 import pytest
 from conformance.stores import Unsynced
+from support.cli import cli
+from support.urls import Counter
+from support.urls import url as url
 from support.wallets import node_of, wallet
 
-from dengine_sm.log._abilities import LogAbilities
-from dengine_sm.log.contract import CommitLog, SharedCommitLog
+from dengine_sm import PluginError, connect
+from dengine_sm.log.contract import CommitLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.plugins import LogBackend, find
 
-REQUIRED = {*vars(CommitLog), *vars(SharedCommitLog)}
+REFUSAL = "expected a SharedLog, observed Wrapper.*LogStore.*subclass.*0.15.0.*cluster seed"
 
 
 class Minimal:
     """Forwards only what every log must have, and notes what else it is asked for."""
 
     def __init__(self, inner):
-        self.inner, self.missed, self.forwards_all = inner, [], False
+        self.inner = inner
+        self.missed = []
 
     def __getattr__(self, name):
-        if name in REQUIRED or self.forwards_all:
+        if name in vars(CommitLog):
             return getattr(self.inner, name)
         self.missed.append(name)
         raise AttributeError(name)
 
 
-class WholeWhileOpen(Minimal):
-    async def open(self, clock, *, is_new):
-        await self.inner.open(clock, is_new=is_new)
-        self.forwards_all = True
+class Wrapper:
+    """Forwards every member."""
 
-    async def close(self):
-        await self.inner.close()
-        self.forwards_all = False
+    def __init__(self, inner):
+        self.inner = inner
+
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
 
 
 def embedded(tmp_path):
@@ -50,9 +55,8 @@ def node_on(log, tmp_path):
     return node_of(wallet(1), tmp_path / "data", log)
 
 
-@pytest.mark.parametrize(("inner", "polled"), [(embedded, set()), (shared, {"outage"})])
-async def test_a_running_node_looks_for_no_member(tmp_path, inner, polled):
-    async with node_on(log := Minimal(inner(tmp_path)), tmp_path) as node:
+async def test_a_running_node_looks_for_no_member(tmp_path):
+    async with node_on(log := Minimal(embedded(tmp_path)), tmp_path) as node:
         log.missed.clear()
 
         await node.propose(b"2")
@@ -60,35 +64,7 @@ async def test_a_running_node_looks_for_no_member(tmp_path, inner, polled):
         node.status()
         node.statistics()
 
-    assert polled == set(log.missed)
-
-
-async def test_members_may_exist_only_while_the_log_is_open(tmp_path):
-    node = node_on(log := WholeWhileOpen(shared(tmp_path)), tmp_path)
-
-    for _ in range(2):
-        async with node:
-            assert log.inner.cluster_id == node.cluster_id
-            assert log.node_name in log.inner.duties()
-        assert node.status().divergence == ""
-
-
-def test_a_partial_wrapper_that_hides_its_store_gets_a_warning(tmp_path, caplog):
-    class Hiding(Minimal):
-        count_retained, store = len, object()
-
-    assert LogAbilities(Hiding(shared(tmp_path))).cluster is None
-    assert "Hiding keeps no history" in caplog.text
-
-
-async def test_the_cluster_id_is_not_read_before_the_log_is_open(tmp_path):
-    class Caching(WholeWhileOpen):
-        @cached_property
-        def cluster_id(self):
-            return 7 if self.forwards_all else 0
-
-    async with node_on(Caching(shared(tmp_path)), tmp_path) as node:
-        assert node.cluster_id == 7
+    assert log.missed == []
 
 
 async def test_a_property_that_raises_fails_only_the_call_that_needs_it(tmp_path):
@@ -103,10 +79,58 @@ async def test_a_property_that_raises_fails_only_the_call_that_needs_it(tmp_path
             node.statistics()
 
 
-async def test_an_outage_may_be_unset_until_there_is_one(tmp_path):
-    async with node_on(log := Minimal(shared(tmp_path)), tmp_path) as node:
-        assert node.outage == ""
-        log.outage = "no route"
-        assert node.outage == "no route"
-        log.outage = None
-        assert node.outage == ""
+def test_a_wrapper_of_a_shared_log_is_refused(tmp_path):
+    with pytest.raises(PluginError, match=REFUSAL):
+        node_on(Wrapper(shared(tmp_path)), tmp_path)
+
+
+def test_another_log_that_says_it_is_shared_is_refused(tmp_path):
+    log = Wrapper(embedded(tmp_path))
+    log.is_shared = True
+
+    with pytest.raises(PluginError, match=REFUSAL):
+        node_on(log, tmp_path)
+
+
+async def test_a_subclass_of_shared_log_runs(tmp_path):
+    class Counting(SharedLog):
+        appends = 0
+
+        async def append(self, batch):
+            self.appends += 1
+            await super().append(batch)
+
+    log = Counting(tmp_path / "data/log", Unsynced(tmp_path / "log.db"))
+    async with node_on(log, tmp_path) as node:
+        before = log.appends
+        assert (await node.propose(b"2")).succeeded
+        assert log.appends == before + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["backup", "copy.tar", "--target", "URL"],
+        ["history", "--target", "URL"],
+        ["cluster", "seed", "backup.tar", "--target", "URL"],
+        ["move", "URL", "--target", "./data"],
+    ],
+    ids=lambda words: words[0],
+)
+def test_a_tool_refuses_a_wrapper_of_a_shared_log(tmp_path, monkeypatch, url, words):
+    monkeypatch.chdir(tmp_path)
+    with connect(Counter, "./data") as counter:
+        counter.serve()
+        counter.execute(Counter.add)
+    cli("backup", "backup.tar", "--target", "./data")
+    plugin = sys.modules[find(LogBackend, "lite").factory.__module__]
+    monkeypatch.setattr(plugin, "SharedLog", lambda *arguments: Wrapper(SharedLog(*arguments)))
+
+    result = cli(*[url if word == "URL" else word for word in words], code=None)
+
+    assert result.exit_code != 0
+    assert re.search(REFUSAL, result.output), result.output
+    with connect(Counter, "./data") as counter:
+        counter.serve()
+        assert counter.query(Counter.read) == 1

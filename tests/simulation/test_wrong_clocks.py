@@ -123,7 +123,7 @@ async def start_on_a_full_store(cluster):
 
 
 def delay_reads(host, delay_s):
-    client = host.service.node._core.log_abilities.shared._client
+    client = host.service.node._core.shared._client
     read = client.read
 
     async def read_slowly(after):
@@ -166,7 +166,7 @@ async def test_the_first_command_waits_for_the_answers_to_an_earlier_question(cl
 
     with wrong.trouble("finds the store full", is_full=True):
         await wrong.start()
-    clocks = wrong.service.node._core.log_abilities.shared._clocks
+    clocks = wrong.service.node._core.shared._clocks
     while not clocks._is_read_back:
         await asyncio.sleep(0.01)
 

@@ -125,7 +125,7 @@ def installed_store(name: str, options: Sequence[str]) -> StoreSubject:
     def create(scratch: str) -> LogStore:
         log = installed_log(name, options, scratch)
         if not isinstance(log, SharedLog):
-            raise ConfigError(f"the log {name!r} is no SharedLog, so it has no store to test")
+            raise ConfigError(f"the log {name!r} is not shared, so it has no store to test")
         return log.store
 
     create("scratch")

@@ -173,19 +173,6 @@ async def test_a_slow_replay_uploads_a_snapshot_once_in_five_minutes_and_keeps_h
         assert await published(node) == expected
 
 
-async def test_a_log_that_cannot_tell_the_age_of_its_snapshot_goes_by_the_last_mark(start):
-    node = await start("a", wallet(1))
-    core = core_of(node)
-    await add_snapshots(node)
-    core.manager.abilities.shared = None  # as for a plugin's own shared log
-
-    for passed_s, expected in (200, [1]), (200, [3, 1]):
-        core.snapshotter.marked_s -= passed_s
-        await settled(node, await work(node))
-
-        assert await published(node) == expected
-
-
 async def test_a_snapshot_that_is_due_by_the_size_of_the_log_is_no_extra_one(start):
     node = await start("a", wallet(1), snapshot=SnapshotSection(min_log_bytes=20_000))
     await add_snapshots(node, 2)

@@ -95,14 +95,6 @@ def test_a_log_that_lacks_a_member_is_refused(builder, tmp_path, missing) -> Non
         builder.commit_log(log).build()
 
 
-def test_a_shared_log_needs_the_shared_methods(builder, tmp_path) -> None:
-    log = Without(FileLog(tmp_path / "log", FileLogOptions()), "")
-    log.is_shared = True
-
-    with pytest.raises(PluginError, match="read_barrier: missing"):
-        builder.commit_log(log).build()
-
-
 async def test_attributes_of_a_log_are_checked_once_it_is_open(builder, tmp_path) -> None:
     log = Without(FileLog(tmp_path / "log", FileLogOptions()), "max_bytes")
     node = builder.commit_log(log).build()
