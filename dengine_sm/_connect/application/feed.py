@@ -5,7 +5,7 @@ because other processes cannot read such a log from files.
 
 A request is a CBOR array of a `Request` and a number; `primary_link.py` has the caller's side.
 Messages are framed as on the command socket. The feed has a socket of its own, which is where
-workers of 0.14.0 expect it.
+workers of 0.15.0 expect it.
 
 The feed writes nothing to disk, so the cache directory may be deleted, and a purge has no further
 file to erase.

@@ -70,7 +70,7 @@ class MachineSender(Sender):
     socket_prefix = b"\xffE2 batch"
     """The bytes that mark a message to the primary worker as a batch of commands.
 
-    Workers of 0.14.0 send and expect these bytes.
+    Workers of 0.15.0 send and expect these bytes.
     """
 
     direct_sockets = 32

@@ -36,23 +36,12 @@ def code(text, loaded_ns, version=1):
     return CodeFingerprint("Shop", version, loaded_ns, {CLASS: text}, "")
 
 
-def reading(one):
-    """Return the code as a process of 0.14.0 has it that neither serves nor has sent a command."""
-    return attrs.evolve(one, has_commanded=False)
-
-
 def outdated(one):
     return attrs.evolve(one, gives_way=GivesWay.OUTDATED)
 
 
-def waiting(one):
-    return attrs.evolve(one, gives_way=GivesWay.AWAITS_DEPLOY)
-
-
 OLD, NEW, V2 = code("old", 1), code("new", 2), code("v2", 0, version=2)
 RESTARTED = code("old", 3)
-DEPLOYED = attrs.evolve(reading(NEW), is_deployed=True)
-SERVED = attrs.evolve(OLD, is_served=True)
 EQUAL, OTHER = RetentionCompared(is_settled=True), RetentionCompared(is_settled=False)
 SET = {"has_set_retention": True}
 C, H, A = Candidate, Happened, Action
@@ -62,23 +51,13 @@ C, H, A = Candidate, Happened, Action
 TABLE = {
     "equal code follows":
         (C(RESTARTED), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
-    "equal code challenges once for serve()":
-        (C(RESTARTED), UNREAD, PrimaryMet(OLD, must_deploy=True), A.CHALLENGE, {}),
-    "but not if it cannot run the node":
-        (C(RESTARTED, may_run_node=False), UNREAD, PrimaryMet(OLD, True), A.FOLLOW,
-         {"primary": OLD}),
-    "and not if the primary worker has deployed that code through serve()":
-        (C(RESTARTED), UNREAD, PrimaryMet(SERVED, True), A.FOLLOW, {"primary": SERVED}),
-    "and not after its deploy, or three processes could displace each other for ever":
-        (C(RESTARTED.served()), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
+    "equal code follows after serve() too":
+        (C(RESTARTED), UNREAD, PrimaryMet(OLD, must_deploy=True), A.FOLLOW, {"primary": OLD}),
     "a rollback follows once a worker with its code has given way":
         (C(RESTARTED), UNREAD, PrimaryMet(NEW, True, gave_way_ns=3), A.FOLLOW,
          {"code": outdated(RESTARTED), "primary": NEW, "is_superseded": True}),
-    "such a rollback needs no deploy, so it follows even a script that only reads":
-        (C(RESTARTED), UNREAD, PrimaryMet(reading(NEW), True, gave_way_ns=3), A.FOLLOW,
-         {"code": outdated(RESTARTED), "primary": reading(NEW)}),
     "there is no rollback if the primary worker has the same code":
-        (C(RESTARTED), UNREAD, PrimaryMet(OLD, True, gave_way_ns=3), A.CHALLENGE, {}),
+        (C(RESTARTED), UNREAD, PrimaryMet(OLD, True, gave_way_ns=3), A.FOLLOW, {"primary": OLD}),
     "edited code challenges":
         (C(NEW), UNREAD, PrimaryMet(OLD), A.CHALLENGE, {}),
     "a later version challenges although it was loaded earlier":
@@ -87,14 +66,8 @@ TABLE = {
         (C(RESTARTED), UNREAD, PrimaryMet(V2), A.FOLLOW, {"primary": V2, "is_superseded": True}),
     "a client follows, whatever its code":
         (C(V2, is_client=True), UNREAD, PrimaryMet(OLD), A.FOLLOW, {"primary": OLD}),
-    "a service challenges a reader with a higher version":
-        (C(OLD), UNREAD, PrimaryMet(reading(V2), must_deploy=False), A.CHALLENGE, {}),
-    "a service challenges a script that only reads":
-        (C(OLD), UNREAD, PrimaryMet(reading(NEW)), A.CHALLENGE, {}),
-    "a service follows a reader whose schema has taken effect":
-        (C(OLD), UNREAD, PrimaryMet(DEPLOYED), A.FOLLOW, {"primary": DEPLOYED}),
     "older code challenges a primary worker that gives way":
-        (C(OLD), UNREAD, PrimaryMet(waiting(NEW)), A.CHALLENGE, {}),
+        (C(OLD), UNREAD, PrimaryMet(outdated(NEW)), A.CHALLENGE, {}),
     "code that has failed does not challenge again":
         (C(NEW, failure=ERROR), UNREAD, PrimaryMet(OLD), A.HOLD_CALLS, {}),
     "a process that cannot run the node does not challenge":
@@ -187,8 +160,7 @@ def test_the_table_has_every_event_and_action():
 
 def test_two_processes_never_challenge_each_other():
     codes = [OLD, NEW, V2, RESTARTED]
-    codes += [change(one) for one in codes for change in (outdated, waiting)]
-    codes += [reading(one) for one in codes]
+    codes += [outdated(one) for one in codes]
 
     def challenges(one, other):
         return decide(Candidate(one), UNREAD, PrimaryMet(other))[1] is Action.CHALLENGE

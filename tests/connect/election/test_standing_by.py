@@ -188,31 +188,27 @@ async def test_newer_code_holds_its_calls_and_challenges_the_primary_worker(host
     worker = host.worker(NEWER)
     worker.part.check = Check()  # the same schema needs none
 
-    primary = await host.greet(worker, code(has_commanded=False))
+    primary = await host.greet(worker)
 
     assert worker.obstacle() == "the primary worker runs older code, and has not stepped down"
     assert worker.pause_s == math.inf
     assert [sent.modules for sent in await primary.stop()] == [NEWER.modules]
 
 
-async def test_newer_code_that_cannot_start_compares_again_if_the_ranks_may_change(host):
+async def test_newer_code_that_cannot_start_holds_its_calls_without_a_challenge(host):
     worker = host.worker(NEWER, may_run_node=False)
 
-    primary = await host.greet(worker, code(has_commanded=False))
-    assert worker.pause_s == 1
-    worker.step()
-    assert await primary.challenges() == []
+    primary = await host.greet(worker)
 
-    primary = await host.greet(worker, code(has_commanded=True))
     assert worker.pause_s == math.inf
     assert "runs older code" in worker.obstacle()
     assert await primary.stop() == []
 
 
-async def test_a_worker_that_follows_a_reader_does_not_compare_again(host):
+async def test_a_worker_that_follows_does_not_compare_again(host):
     worker = host.worker()
 
-    await host.greet(worker, code(has_commanded=False))
+    await host.greet(worker)
 
     assert worker.pause_s == math.inf
 
@@ -315,26 +311,19 @@ async def test_a_worker_that_has_followed_once_does_not_challenge_for_its_deploy
     assert await primary.stop() == []
 
 
-# Processes of 0.14.0 that have not called `serve()`
+# Processes of 0.15.0
 
 
-@pytest.mark.parametrize("suffix", [b"", b"!"])
-async def test_such_a_process_keeps_its_schedules_once_it_has_sent_a_command(host, suffix):
-    described = [{"application": "b"}, ["gunicorn:Shop"], False, False]
+async def test_the_file_of_a_worker_names_its_indexes_and_schedules(host):
+    described = [{"application": "b"}, [], True, False]
     settings = json.dumps([[1, 50], {"sweep": "hourly"}, None, described])
     content = json.dumps([[1, "other"], [["", settings, False], ["users", "name", True]]])
     membership = host.worker().state.membership
 
     with host.directory.socket.with_name("process-1-old").open("wb", buffering=0) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        file.write(content.encode() + suffix)
+        file.write(content.encode() + b"!")
 
         assert membership.declarations() == {("users", "name", True)}
-        assert membership.has_other_schema() is bool(suffix)
-        assert membership.kept_schedules({"sweep": "hourly"}) == ({"sweep"} if suffix else set())
-
-
-async def test_serve_takes_the_node_from_such_a_process_with_the_same_code(host):
-    primary = await host.greet(host.worker(), code(is_served=False, has_commanded=False))
-
-    assert len(await primary.stop()) == 1
+        assert membership.has_other_schema()
+        assert membership.kept_schedules({"sweep": "hourly"}) == {"sweep"}
