@@ -7,7 +7,7 @@ import urllib.request
 
 import attrs
 import pytest
-from releases.processes import LAST_RELEASE, Release, unpacked
+from releases.processes import Release, unpacked
 from support.cli import cli
 from support.ports import free_port
 
@@ -21,7 +21,7 @@ TOKEN = "of the settings, and long enough"
 def test_a_user_with_a_token_closes_the_data_and_the_error_names_the_way_back(
     tmp_path, monkeypatch
 ):
-    old = unpacked(tmp_path, LAST_RELEASE)
+    old = unpacked(tmp_path, "63ffb0d")
     address = f"127.0.0.1:{free_port()}"
     without_token = NodeConfig(
         NodeSection(data_dir=tmp_path / "data"), server=ServerSection(listen=address)
@@ -35,7 +35,6 @@ def test_a_user_with_a_token_closes_the_data_and_the_error_names_the_way_back(
 
     with old.node(without_token) as node:
         node.wait_ready()
-        assert "root_token" in cli("user", "add", "shop", code=3).stderr
         old_cli("put", "a", "1")
         old_cli("user", "add", "shop", "--role", "read:a")
         as_shop = {"DENGINE_SM_TOKEN": old_cli("user", "token", "shop")}

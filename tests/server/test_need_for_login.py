@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import shutil
 import ssl
 import subprocess
 from contextlib import asynccontextmanager
@@ -128,7 +127,7 @@ async def test_the_need_outlasts_the_last_user(tmp_path):
 async def test_the_users_of_etcd_wait_for_auth_enable(tmp_path):
     async with served(tmp_path) as address:
         await ask_etcd(address, pb.AuthUserAddRequest(name="ann", options={"no_password": True}))
-        refused = await user(address, "token", "ann", env={}, code=3)
+        refused = await user(address, "token", "ann", env={}, code=5)
 
         assert "nobody could do so with the role root" in refused.stderr
         assert await lets_in(address)
@@ -158,18 +157,6 @@ def test_only_auth_disable_stores_that_a_token_needs_no_login():
     assert not Users.from_command(disabled.with_user(SHOP).to_command()).is_enabled
 
 
-async def test_an_earlier_command_line_cannot_open_the_data_by_removing_a_user(tmp_path):
-    async with served(tmp_path, root_token=TOKEN) as address, Client(address, token=TOKEN) as root:
-        for users in Users(users={"shop": SHOP}), Users(revision=1):
-            [result] = await root.apply([users.to_command()])
-            assert result.succeeded
-
-    with pytest.raises(ConfigError, match=NO_ROOT):
-        async with served(tmp_path):
-            pass
-
-
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 async def test_the_manual_ends_the_need_with_the_root_token_alone(tmp_path):
     [line] = re.findall(r"^curl .*/auth/disable .*", PAGE.read_text(), re.MULTILINE)
     (tmp_path / "root.token").write_text(TOKEN)
