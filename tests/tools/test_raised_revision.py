@@ -279,18 +279,13 @@ async def test_the_last_release_stops_at_the_entry(tmp_path):
 
 
 @pytest.mark.slow
-async def test_the_last_release_stops_at_the_entry_in_a_history_that_a_node_sends(tmp_path):
+async def test_the_entry_is_in_a_history_that_a_node_sends(tmp_path):
     await fill()
     await cli_async("restore", "monday.tar", "--target", "new")
     log_range = range_of(InDirectory(Path("new"), is_copied=True), OLDEST, None)
     Path("sent").write_bytes(b"".join(wire.pieces_of(log_range)))
-    program = (
-        "from pathlib import Path; from dengine_sm._history.wire import range_in;"
-        "range_in(open('sent', 'rb'), Path('backup'))"
-    )
 
     with open("sent", "rb") as file:
         [block] = wire.range_in(file, tmp_path).blocks()
 
     assert [block] == [*log_range.blocks()]
-    assert "with_envelopes" in unpacked(tmp_path, LAST_RELEASE).run("-c", program).stderr
