@@ -3,15 +3,14 @@
 On a shared log, a client runs its commands with its own code, so that has to be the deployed code.
 The record is the row `SERVICE`:
 
-    [digests of the modules, name of the node, names of programs, True]
+    [digests of the modules, name of the node]
 
-Only a process of 0.14.0 that has not called `serve()` uses the last two items. With other code, it
-takes over from a stopped service only if its program is listed. So that list is kept as it is.
+A row that 0.15.0 or earlier has stored may have two more items, which are ignored.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from functools import cached_property
 from typing import NamedTuple
 
@@ -30,7 +29,6 @@ class _Record(NamedTuple):
     """The digests of the deployed code's modules; empty if no code is recorded."""
     node: str
     """The name of the node that has recorded its code."""
-    programs: Sequence[str] = ()
 
 
 class DeployedCode:
@@ -63,7 +61,7 @@ class DeployedCode:
 
     def _record_in(self, row: bytes | None) -> _Record:
         if row != (decoded := self._decoded)[0]:
-            record = _Record(*decode_prefix(row)[:3]) if row else _Record({}, "")
+            record = _Record(*decode_prefix(row)[:2]) if row else _Record({}, "")
             self._decoded = decoded = row, record
         return decoded[1]
 
@@ -80,7 +78,9 @@ class DeployedCode:
 
         record = self._record_in(row)
         modules = record.modules | self._modules if self._is_own(record) else self._modules
-        return encode([modules, self._node, [*record.programs], True])
+        if _Record(modules, self._node) == record:
+            return row
+        return encode([modules, self._node])
 
     def is_abandoned(self, row: bytes | None, live_nodes: Collection[str]) -> bool:
         """Tell whether the recorded code is not this process's, and its node has stopped."""

@@ -43,7 +43,7 @@ added to it, so that a later edit of that code is noticed.
 
 
 class StoredTask(NamedTuple):
-    """The row of a task. No field can be added, since nodes of 0.14.0 expect these six."""
+    """The row of a task. No field can be added, since nodes of 0.15.0 expect these six."""
 
     id: str
     module: str

@@ -58,9 +58,7 @@ class Notes:
         the class and the command's name.
         """
         self.marks = declared_marks(newest)
-        """All marks that this process has seen. It stores them again if they are missing, because a
-        host of 0.14.0 removes those that its code lacks.
-        """
+        """All marks that this process has seen; `mark_secrets` stores those that are missing."""
         self._tasks_seen: tuple[int, bytes | None] | None = None
         """Changes when the process defines a task, or the data gets a task's signature."""
 

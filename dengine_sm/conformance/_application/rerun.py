@@ -118,7 +118,7 @@ class Rerun:
         if isinstance(call, bytes):
             answer = evaluation.run_other(call)
         else:
-            call.absent_keys = None  # The log does not tell which keys the caller knew.
+            call.unknown_keys = ()  # The log does not tell which keys the caller knew.
             answer = (evaluation.run_once if call.once else evaluation.run_call)(call, seed)
 
         return evaluation.rows.changes, words_of(answer)

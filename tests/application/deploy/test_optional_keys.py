@@ -8,7 +8,6 @@ from support.migrations import shop
 from support.polling import until_result
 
 from dengine_sm import CommandFailed
-from dengine_sm._base.codec import encode
 from dengine_sm.application import Task
 from dengine_sm.application._model.operations import result_of
 from dengine_sm.config import NodeConfig, NodeSection
@@ -38,20 +37,19 @@ async def service(tmp_path):
         yield old, new, node
 
 
-async def put(node, caller, *args, lists_keys=True):
-    """Send a call as another process would. One of release 0.14.0 does not list its keys."""
-    data = caller.put.to_bytes(args, {}) if lists_keys else encode(caller.put.fields(args, {}))
+async def put(node, caller, *args):
+    """Send a call as another process would."""
+    data = caller.put.to_bytes(args, {})
     return result_of(caller.put, await node.propose(data))
 
 
-@pytest.mark.parametrize("lists_keys", [True, False])
-async def test_an_older_caller_may_do_anything_but_erase_the_key(service, lists_keys):
+async def test_an_older_caller_may_do_anything_but_erase_the_key(service):
     old, new, node = service
 
     with pytest.raises(CommandFailed, match=r"its caller lacks the field User\.nick"):
-        await put(node, old, 1, {"name": "x"}, lists_keys=lists_keys)
+        await put(node, old, 1, {"name": "x"})
     for key in 2, 3:
-        await put(node, old, key, {"name": "x"}, lists_keys=lists_keys)
+        await put(node, old, key, {"name": "x"})
 
     users = await node.query(new.ask, "[*map(self.users.get, (1, 2, 3))]")
     assert eval(users) == [NICKED, {"name": "x"}, {"name": "x"}]
@@ -60,7 +58,7 @@ async def test_an_older_caller_may_do_anything_but_erase_the_key(service, lists_
 async def test_a_caller_that_knows_the_key_may_change_and_erase_it(service):
     _, new, node = service
 
-    await put(node, new, 1, {"name": "a", "nick": "other"}, lists_keys=False)
+    await put(node, new, 1, {"name": "a", "nick": "other"})
     await put(node, new, 1, {"name": "a"})
 
     assert await node.query(new.ask, "self.users[1]") == "{'name': 'a'}"
