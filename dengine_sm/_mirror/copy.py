@@ -6,7 +6,7 @@ it. To *claim* a destination is to become its only mirror.
 `docs/reference/sql-tables.md` describes what users' SQL may rely on. The table `_mirror` has one
 row, with two further columns: `effect` has the id of the last effect in hexadecimal, and `details`
 has `Details` as JSON. An index or constraint of the mirror is named `_mirror_KIND_HASH`, where KIND
-is its purpose and HASH is `tag_of` its table. A mirror of 0.14.0 refuses other keys in
+is its purpose and HASH is `tag_of` its table. A mirror of 0.15.0 refuses other keys in
 `details`. A copy that 0.10.0 has created lacks the column `warning`.
 
 The format is `mirror/1` in PostgreSQL, and `mirror/3` in SQLite. A copy in SQLite of `mirror/1` has

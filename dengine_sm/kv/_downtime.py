@@ -1,15 +1,15 @@
 """Lets the time in which no node runs count for the keys with a TTL of their own.
 
 A key's deadline is in the log's elapsed time, which stands still meanwhile. What a command does is
-frozen, and hosts of 0.14.0 have to write the same snapshots, so no deadline can be moved. Instead,
+frozen, and hosts of 0.15.0 have to write the same snapshots, so no deadline can be moved. Instead,
 a starting node notes the downtime, and deletes each key that much earlier, by a logged command.
 
 The *notes* are granted leases without keys, so every release keeps them in its snapshots. Their ids
 and their TTLs of millions of years begin with fixed bits, and the remaining bits hold two numbers:
 
     id      TTL
-    0       the number of the first private lease that counts downtime. Earlier ones were put by an
-            earlier release. The first put with a TTL is answered only after this note is committed.
+    0       the number of the first private lease that counts downtime. Earlier ones are data of
+            up to 0.14.0. The first put with a TTL is answered only after this note is committed.
     N       the elapsed time that the log would have reached at this grant without the downtime. The
             difference counts for the private leases up to the number N.
 

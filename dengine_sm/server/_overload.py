@@ -2,8 +2,8 @@
 
 Such a request passes a `Gate`, which makes surplus requests wait in an overload; see
 `_base/concurrency/overload/gate.py`. A request that is marked as spared skips the gate. A shed
-request has not reached the node. Its status is RESOURCE_EXHAUSTED, from which the clients of all
-releases know that nothing was committed, and after which they try no other server.
+request has not reached the node. Its status is RESOURCE_EXHAUSTED, from which clients know
+that nothing was committed, and after which they try no other server.
 """
 
 from __future__ import annotations

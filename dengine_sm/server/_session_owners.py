@@ -2,11 +2,11 @@
 
 To a user without the role `root`, a foreign session looks like an expired one. The *owner* of a
 session is the user whose login has opened it. The owner is written into a number that the log has
-anyway, so no command is needed that an earlier release would apply differently:
+anyway, so no command is needed that a node of 0.15.0 would apply differently:
 
 - The node chooses the ids of a `Machine`'s and a custom machine's sessions. The id of an owner's
   session ends with a hash of its other bits and of the owner's name. A user may use only such ids,
-  and the ids below `GUARDED_SESSION`, which a `Machine` of 0.14.0 has given out.
+  and the ids below `GUARDED_SESSION`, which sessions have in a `Machine`'s data of 0.14.0.
 - The key-value store counts its ids upwards. So the server puts a hash of the owner's name into the
   high bits of each sequence number, and an empty transaction stores that hash before the client
   gets the id. A session that was opened without a login has no owner.
