@@ -222,6 +222,11 @@ class HistorySection:
     max_bytes: int = attrs.field(default=0, converter=_max_bytes, validator=ge(0))
     """Keep this much of the history, such as `10GB`, unless it is older than `max_age_s`."""
 
+    @property
+    def limits(self) -> tuple[float, int]:
+        """`max_age_s` and `max_bytes`, as the data stores them."""
+        return self.max_age_s, self.max_bytes
+
     def __getstate__(self) -> dict[str, object]:
         """Return the two limits for a pickle, which remembers which of them the user has set.
 

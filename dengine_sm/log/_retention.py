@@ -9,8 +9,6 @@ import math
 import time
 from collections.abc import Iterable
 
-import attrs
-
 from dengine_sm._base.defaults import ONE_LIMIT
 from dengine_sm.config import HistorySection, NodeConfig
 
@@ -26,7 +24,7 @@ def history_in(config: NodeConfig) -> HistorySection | None:
     history.
     """
     history = config.history
-    return history if any(attrs.astuple(history)) or history.max_age_s is ONE_LIMIT else None
+    return history if any(history.limits) or history.max_age_s is ONE_LIMIT else None
 
 
 def covering(*retentions: HistorySection) -> HistorySection:

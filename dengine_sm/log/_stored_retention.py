@@ -8,8 +8,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-import attrs
-
 from dengine_sm._base.codec import decode_prefix, encode
 from dengine_sm._base.defaults import is_given
 from dengine_sm._base.reporting.log_once import warn_once
@@ -50,7 +48,7 @@ class StoredRetention:
             with storage_errors(self._folder, "create"):
                 self._folder.mkdir(mode=0o700, exist_ok=True)
             for path in self._paths:
-                write_file(path, encode(attrs.astuple(retention)))
+                write_file(path, encode(retention.limits))
         except StorageError as exc:  # another process may be writing the same retention
             if retention != self.read():
                 logger.warning("the retention of the history stays as it was: %s", exc)

@@ -51,7 +51,7 @@ def pack_header(header: BackupHeader) -> bytes:
     if header == BackupHeader():
         return b""
 
-    of_log = [_VERSION, header.elapsed_ms, *attrs.astuple(header.retention)]
+    of_log = [_VERSION, header.elapsed_ms, *header.retention.limits]
     comments = _comment("log", of_log) + _comment("options", header.options.as_stored())
 
     # `tarfile` takes the records as a dict, so it cannot write two comments.

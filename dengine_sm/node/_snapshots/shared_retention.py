@@ -10,8 +10,6 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-import attrs
-
 from dengine_sm._base.concurrency.ticks import until_tick
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
@@ -78,7 +76,7 @@ class SharedRetention:
         if retention != self._known and stored.exists():
             # The new time is above that of the log's last known retention, so that this later
             # change wins even if this host's clock is slow.
-            new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *attrs.astuple(retention))
+            new = Retention(max(time.time_ns(), self._seen.set_ns + 1), *retention.limits)
             with suppress(DEngineError):  # the next poll tries again
                 await self._log.store_retention(new)
                 self._seen = new
