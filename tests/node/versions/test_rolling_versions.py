@@ -134,7 +134,7 @@ async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start)
     await new.propose(b"2")
     await old.propose(b"4")
     assert (await total(old), await total(new)) == (7, 7)
-    assert new.status().snapshot.format == "wallet/2"
+    assert new.status().snapshot is None
 
 
 async def test_the_second_deploy_replaces_the_snapshot_of_an_old_node_that_stopped_last(start):

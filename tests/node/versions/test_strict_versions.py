@@ -25,7 +25,7 @@ each_kind = pytest.mark.parametrize(
 )
 
 
-def lenient_entry(old, new):
+def lenient_entry(old, new, **_):
     """Return the entry that releases up to 0.14.0 wrote for a class without `strict=True`."""
     prefix = b"\xffdengine-sm " + bytes.fromhex("9d41c7e05b2af8366e13b4d97c08a25f")
     return VersionEntry(prefix + b"version/1" + encode([old, new]))
