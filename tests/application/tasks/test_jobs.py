@@ -348,9 +348,11 @@ from dengine_sm import Machine, after_commit, command, connect, task
 if sys.argv[1] == "own handler":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 
+has_begun = threading.Event()
+
 @task
 def long() -> None:
-    signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+    has_begun.set()
     threading.Event().wait()
 
 class Reports(Machine):
@@ -361,6 +363,10 @@ class Reports(Machine):
 reports = connect(Reports, "./data")
 reports.serve()
 reports.execute(Reports.order)
+
+# A signal from another thread could arrive just before this thread blocks, and then not wake it.
+has_begun.wait()
+signal.raise_signal(signal.SIGTERM)
 threading.Event().wait(50)
 """
 
