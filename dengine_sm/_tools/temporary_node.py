@@ -29,7 +29,8 @@ from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.text.password_masking import HIDDEN, masked
 from dengine_sm._tools.missing_options import source_for_tool
 from dengine_sm._tools.recover import scratch_for
-from dengine_sm.config import HistorySection, NodeConfig
+from dengine_sm.config import BackupSection, HistorySection, NodeConfig
+from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._backup.ownership import read_note
 from dengine_sm.node._internal import build_as, core_of
@@ -59,8 +60,8 @@ async def temporary_node(
     Args:
         config: names the log, which must exist.
         machine: as for `NodeBuilder.state_machine`.
-        filled: a restored directory, which is moved to become the node's data directory.
-        original: the data directory from which `filled` was restored, if it came from one.
+        filled: a restored or copied directory, which is moved to become the node's data directory.
+        original: the data directory from which `filled` came, if any. Errors name that directory.
 
     Raises:
         MissingOptionsError: `config` lacks an option that the data has noted.
@@ -72,12 +73,18 @@ async def temporary_node(
 
         section = attrs.evolve(config.node, name=TEMPORARY_NAME, data_dir=scratch / TEMPORARY_NAME)
         section = attrs.evolve(section, require_data=False)
-        config = attrs.evolve(
-            config, node=section, log=attrs.evolve(config.log, create=bool(filled))
-        )
+        log = attrs.evolve(config.log, create=bool(filled))
+        config = attrs.evolve(config, node=section, log=log)
+        if filled is not None:  # a copy must not write to the continuous backup of its original
+            config = attrs.evolve(config, backup=BackupSection())
 
-        async with _build(config, source, original) as node:
-            yield node
+        try:
+            async with _build(config, source, original) as node:
+                yield node
+        except DEngineError as exc:
+            if original is not None:
+                exc.args = (str(exc).replace(str(section.data_dir), str(original)),)
+            raise
 
 
 @asynccontextmanager

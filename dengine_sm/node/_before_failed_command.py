@@ -43,7 +43,7 @@ async def save_before(
     The applier has to have ended, and the log has to be open.
     """
     custom = manager.custom
-    is_host = not (role.is_temporary or role.is_copy or role.is_trial)
+    is_host = not (role.is_temporary or role.is_trial)
     if custom is None or not is_host or not _has_state_to_save(custom, manager):
         return
 

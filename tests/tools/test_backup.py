@@ -6,13 +6,16 @@ import asyncio
 import io
 import json
 import shutil
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from support.cli import cli
+from support.cli import cli, cli_async, cli_json
 from support.damage import damages, lay_out, read_tree
 from support.nodes import node_on, put
+from support.wallets import crash, node_of, rows, wallet
 
+from dengine_sm import Machine, command, connect
 from dengine_sm._tools.restore import restore
 from dengine_sm._tools.verify import verify_directory
 from dengine_sm.cli import _exit_codes
@@ -136,6 +139,64 @@ def test_a_stopped_node_keeps_its_state_though_the_backend_is_not_named(stopped:
     assert written.exit_code == _exit_codes.OK
     assert stored_by(stopped) == "sqlite"
     assert (stopped / "state-1").stat().st_ino == state.st_ino
+
+
+def test_a_backup_writes_neither_to_the_directory_nor_to_its_continuous_backup(
+    stopped: Path,
+) -> None:
+    (continuous := stopped.with_name("continuous")).mkdir()
+    settings = stopped.with_name("node.toml")
+    settings.write_text(f'[node]\ndata_dir = "{stopped}"\n[backup]\ntarget = "{continuous}"\n')
+    before = read_tree(stopped)
+
+    cli("backup", stopped.with_name("monday.tar"), "--target", settings)
+
+    assert read_tree(stopped) == before
+    assert read_tree(continuous) == {}
+
+
+def test_a_backup_is_refused_if_the_log_has_lost_entries(stopped: Path) -> None:
+    log = min((stopped / "log").glob("*.log"))
+    log.write_bytes(log.read_bytes()[:2500])
+
+    refusal = cli("backup", stopped.with_name("monday.tar"), "--target", stopped, code=4).stderr
+
+    assert refusal.startswith(f"error: {log}: damaged")
+
+
+class Alarm(Machine):
+    @command
+    def set(self) -> None:
+        self.call_at(self.now + timedelta(days=1), Alarm.set)
+
+
+def test_the_backup_of_a_machine_with_a_timer_ends_where_its_directory_does(tmp_path: Path) -> None:
+    with connect(Alarm, tmp_path / "data").serve() as alarm:
+        alarm.execute(Alarm.set)
+
+    [written] = cli_json("backup", tmp_path / "monday.tar", "--target", tmp_path / "data")
+
+    [status] = cli_json("status", "--target", tmp_path / "data")
+    assert written["last_applied"] == status["commit_index"]
+
+
+NewWallet = wallet(2)
+
+
+async def test_newer_code_backs_up_a_directory_and_leaves_its_version(tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    file = tmp_path / "monday.tar"
+    async with node_of(wallet(1), data) as node:
+        await node.propose(b"5")
+        await crash(node)  # so that no snapshot has the command
+    before = read_tree(data)
+
+    await cli_async("backup", file, "--target", data, "--machine", f"{__name__}:NewWallet")
+    await cli_async("restore", file, "--target", tmp_path / "restored")
+
+    assert read_tree(data) == before
+    async with node_of(NewWallet, tmp_path / "restored") as node:
+        assert await rows(node) == [[5, "wallet/1"]]
 
 
 def test_recover_finds_the_state_though_the_backend_is_not_named(stopped: Path) -> None:

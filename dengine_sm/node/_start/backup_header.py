@@ -38,7 +38,7 @@ def _retention(core: NodeCore) -> HistorySection:
     role = core.role
     cluster = core.log_abilities.shared
     in_log = HistorySection() if cluster is None else HistorySection(*cluster.retention[1:])
-    if not (role.is_temporary or role.is_copy):
+    if not role.is_temporary:
         return covering(core.snapshotter.purger.history(), in_log)
 
     # The retention in a tool's configuration is not that of the data.

@@ -13,7 +13,7 @@ from dengine_sm.node._core import NodeCore
 
 async def note_elapsed(core: NodeCore) -> None:
     """Note a custom machine's elapsed time now, and again when the node stops."""
-    if core.manager.is_custom and not (core.role.is_copy or core.role.is_trial):
+    if core.manager.is_custom and not core.role.is_trial:
         await _note(core)
         core.spawn(_note_at_stop(core))
 

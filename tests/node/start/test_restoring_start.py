@@ -294,12 +294,6 @@ async def test_the_tasks_run_once_the_instance_owns_its_backup():
     assert sent == ["hello"]
 
 
-async def test_a_copy_leaves_the_backup_alone():
-    await live(instance("copy", role=Role(is_copy=True)))
-
-    assert os.listdir("backup") == []
-
-
 class Log:
     """Stands behind a fence, and notes how many appends the fence counts during each."""
 

@@ -1,4 +1,4 @@
-"""What a start commits, records and runs by itself: for a service, a tool, or on a copy."""
+"""What a start commits, records and runs by itself: for a service, a tool, or a trial."""
 
 import asyncio
 import shutil
@@ -15,7 +15,6 @@ from dengine_sm import (
     Machine,
     NodeBuilder,
     NodeConfig,
-    NotRunningError,
     StateDivergenceError,
     Survives,
     after_commit,
@@ -35,7 +34,6 @@ pytestmark = pytest.mark.usefixtures("virtual_time")
 
 SERVICE = Role()
 TOOL = Role(is_temporary=True)
-COPY = Role(is_copy=True)
 TRIAL = Role(is_trial=True)
 
 sent = []
@@ -89,7 +87,7 @@ def alarm(tmp_path, clock):
 # A `Machine`
 
 
-@pytest.mark.parametrize(("role", "rings"), [(SERVICE, 1), (TOOL, 0), (COPY, 0)])
+@pytest.mark.parametrize(("role", "rings"), [(SERVICE, 1), (TOOL, 0)])
 async def test_only_a_service_runs_the_overdue_timers_and_the_tasks(alarm, clock, role, rings):
     async with alarm(run_tasks=False) as node:
         await node.execute(Alarm.set, 5)
@@ -154,17 +152,14 @@ async def test_a_service_runs_a_timer_when_it_is_due(alarm, clock):
         assert await node.query(Alarm.count) == 1
 
 
-@pytest.mark.parametrize("role", [TOOL, COPY])
-async def test_a_tool_commits_on_request_but_a_copy_does_not(alarm, role):
+async def test_a_tool_commits_on_request(alarm):
     async with alarm():
         pass
 
-    async with alarm(role) as node:
-        if role is COPY:
-            with pytest.raises(NotRunningError):
-                await node.execute(Alarm.ring)
-        else:
-            await node.execute(Alarm.ring)
+    async with alarm(TOOL) as node:
+        await node.execute(Alarm.ring)
+
+        assert await node.query(Alarm.count) == 1
 
 
 # The settings of a machine
@@ -193,7 +188,7 @@ async def test_a_service_commits_its_settings_and_may_repeat_them_each_minute(
 # The version of a custom machine
 
 
-@pytest.mark.parametrize(("role", "version"), [(SERVICE, 2), (COPY, 2), (TOOL, 1)])
+@pytest.mark.parametrize(("role", "version"), [(SERVICE, 2), (TOOL, 1)])
 async def test_a_tool_leaves_the_version_of_a_local_log(tmp_path, role, version):
     async with quick_node(watched(1), tmp_path) as node:
         await node.propose(b"1")
@@ -204,12 +199,11 @@ async def test_a_tool_leaves_the_version_of_a_local_log(tmp_path, role, version)
         assert (await rows(node))[-1] == [2, f"wallet/{version}"]
 
 
-@pytest.mark.parametrize("role", [TOOL, COPY])
-async def test_neither_a_tool_nor_a_copy_upgrades_a_cluster(host, caplog, role):
+async def test_a_tool_upgrades_no_cluster(host, caplog):
     service = await host("service", watched(1))
     await service.propose(b"1")
 
-    visitor = await host("visitor", watched(2), role)
+    visitor = await host("visitor", watched(2), TOOL)
     await visitor.propose(b"2")
     await service.propose(b"3")
 
@@ -223,7 +217,6 @@ async def test_neither_a_tool_nor_a_copy_upgrades_a_cluster(host, caplog, role):
     [
         (SERVICE, Survives.NOTHING, True),
         (SERVICE, Survives.KILL, False),
-        (COPY, Survives.NOTHING, False),
         (TOOL, Survives.NOTHING, False),
     ],
 )
@@ -259,7 +252,7 @@ async def test_a_host_that_has_replayed_leaves_the_snapshot_to_one_that_has_answ
 
 @pytest.mark.parametrize(
     ("role", "expected"),
-    [(SERVICE, {"size"}), (TOOL, {"url"}), (COPY, {"url"}), (TRIAL, {"url"})],
+    [(SERVICE, {"size"}), (TOOL, {"url"}), (TRIAL, {"url"})],
 )
 async def test_only_a_service_changes_the_note_without_a_command(tmp_path, role, expected):
     def with_changed(name):
@@ -280,7 +273,7 @@ async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_p
         await node.propose(b"1")
     shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=shutil.ignore_patterns(".*"))
     edited = watched(1, Survives.NOTHING, accepts=lambda *_: False)
-    role = Role(is_copy=True, original=tmp_path / "original")
+    role = Role(is_temporary=True, original=tmp_path / "original")
 
     with pytest.raises(StateDivergenceError, match="at log index 1 "):
         await quick_node(edited, tmp_path / "copy", role).start()

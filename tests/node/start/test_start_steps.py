@@ -229,8 +229,8 @@ async def test_a_start_returns_with_a_snapshot_of_the_calls_of_an_earlier_format
         assert node.status().snapshot is not None
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
-async def test_a_machine_with_another_decimal_context_is_reported(tmp_path, caplog, is_copy):
+@pytest.mark.parametrize("is_tool", [False, True])
+async def test_a_machine_with_another_decimal_context_is_reported(tmp_path, caplog, is_tool):
     class Rounding(SimpleStateMachine):
         snapshot_format = "rounding/1"
 
@@ -249,10 +249,10 @@ async def test_a_machine_with_another_decimal_context_is_reported(tmp_path, capl
         def load(self, path):
             pass
 
-    async with node_of(Rounding, tmp_path, role=Role(is_copy=is_copy)) as node:
+    async with node_of(Rounding, tmp_path, role=Role(is_temporary=is_tool)) as node:
         await node.propose(b"1")
 
-    assert ("it has prec=5" in caplog.text) != is_copy
+    assert ("it has prec=5" in caplog.text) != is_tool
 
 
 # The log
