@@ -21,6 +21,7 @@ from dengine_sm import (
     SnapshotError,
     StorageError,
 )
+from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.plugins._loader.source import snapshot_into
 
 
@@ -187,7 +188,7 @@ async def test_load_learns_the_format_in_which_its_snapshot_was_saved(start, tmp
 
 def test_a_stop_closes_the_connections_of_a_machine(start):
     machine = start()
-    db = machine.db
+    db = authors_object(machine).db
 
     machine.stop()
 

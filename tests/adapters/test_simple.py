@@ -167,6 +167,16 @@ async def test_stop_iteration_in_apply_does_not_hang(start):
             {"__init__": lambda self: setattr(self, "snapshot_format", "a/1")},
             "snapshot_format: expected a class attribute",
         ),
+        ({"loaded_format": ""}, "loaded_format: this class attribute hides the value"),
+        ({"directory": None}, "directory: this class attribute hides the value"),
+        (
+            {"__init__": lambda self: setattr(self, "get", {}.get)},
+            "get: is assigned in __init__, expected a method of the class",
+        ),
+        (
+            {"__init__": lambda self: setattr(self, "users", lambda: b"")},
+            "users: has the name of a method of the contract",
+        ),
         ({"apply": lambda self, command: 5}, "apply: returned int, expected bytes or None"),
         ({"query": lambda self, query: "5"}, "query: returned str, expected bytes"),
         ({"save": lambda self, path: b"5"}, "save: wrote nothing, expected one closed file"),
@@ -219,25 +229,27 @@ async def test_a_container_of_the_class_is_copied_at_each_start(start):
         def apply(self, command):
             self.seen["all"].append(command)
 
-    machine = start(Seen, seen={"all": []})
+        def query(self, query):
+            return b"".join(self.seen["all"])
+
+    shared = {"all": []}
+    machine = start(Seen, seen=shared)
 
     await apply(machine, b"a")
     await machine.reset()
     await apply(machine, b"b")
 
-    assert (machine.seen, type(machine).seen) == ({"all": [b"b"]}, {"all": []})
+    assert (machine.handle_query(b""), shared) == (b"b", {"all": []})
 
 
 def test_init_gets_the_directory_only_if_it_asks(start):
     fields = dataclasses.make_dataclass("Fields", [("total", int, 7)], bases=(Sum,))
-    required = start(__init__=lambda self, path: setattr(self, "got", path))
-    named = start(__init__=lambda self, directory=None: setattr(self, "got", directory))
+    got = []
+    required = start(__init__=lambda self, path: got.append(path))
+    named = start(__init__=lambda self, directory=None: got.append(directory))
 
-    assert (start(fields).total, required.got, named.got) == (
-        7,
-        required.directory,
-        named.directory,
-    )
+    assert start(fields).handle_query(b"") == b"7"
+    assert got == [required.directory, named.directory]
 
 
 def test_a_call_without_a_directory_points_to_connect():

@@ -2,6 +2,7 @@
 
 import copy
 import dataclasses
+import functools
 import gc
 import io
 import json
@@ -14,24 +15,28 @@ from typing import Any
 
 import attrs
 import pytest
+from support.polling import until_async
 from typing_extensions import override
 
 from dengine_sm import (
-    BaseStateMachine,
     Entry,
     NodeBuilder,
     NodeConfig,
+    PluginError,
     QueryError,
     SimpleStateMachine,
+    connect,
 )
-from dengine_sm._adapters.capabilities import Capabilities
-from dengine_sm._adapters.simple.boundary import adapter_of
-from dengine_sm._adapters.simple.names import _DECLARED, _READS, _UNMISTAKABLE
-from dengine_sm._adapters.simple.subclass import RUNNERS
+from dengine_sm._adapters.simple.boundary import read_as_author
+from dengine_sm._adapters.simple.definition import CONTRACT
 from dengine_sm.config import NodeSection
 
-SHARED = sorted({*_DECLARED} - _READS - _UNMISTAKABLE)
-WARNING = "has the name of a method of the contract"
+REFUSED = [
+    *("apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file", "handle_query"),
+    *("settings_command", "limit_answers", "destroy_state", "users"),
+]
+CALLED = ["get", "get_many", "len", "scan_prefix", "next_deadline"]
+SHARED = sorted(CONTRACT.keys() - {*REFUSED, *CALLED})
 
 
 class Notes(SimpleStateMachine):
@@ -81,12 +86,11 @@ async def test_the_node_calls_no_method_that_only_shares_a_name(tmp_path, caplog
 
     state = await live_through(cls, tmp_path, *(name.encode() for name in SHARED))
 
-    assert state == {"calls": SHARED}
-    assert caplog.text.count(f"Mine.flush {WARNING}") == 1
+    assert (state, caplog.text) == ({"calls": SHARED}, "")
 
 
-async def test_a_method_that_is_clearly_the_authors_gets_no_warning(tmp_path, caplog):
-    class Jobs:  # not a machine, and so left unchanged
+async def test_a_method_with_other_parameters_is_the_authors(tmp_path, caplog):
+    class Jobs:
         def start(self, job):
             self.calls.append(job)
 
@@ -109,7 +113,7 @@ async def test_a_method_that_is_clearly_the_authors_gets_no_warning(tmp_path, ca
     state = await live_through(Cache, tmp_path, b"go")
 
     assert state == {"calls": ["job", "prepared 1", "closed 2"]}
-    assert (caplog.text, type(vars(Jobs)["start"])) == ("", type(noting))
+    assert caplog.text == ""
 
 
 async def test_a_method_that_only_mentions_its_name_and_a_class_is_the_authors(tmp_path):
@@ -118,8 +122,6 @@ async def test_a_method_that_only_mentions_its_name_and_a_class_is_the_authors(t
 
         def flush(self):
             io.StringIO().flush()
-            super().__init__()
-            self.object.flush()
             self.calls += [*Cache.kept, Notes.snapshot_format]
 
         def add(self):
@@ -184,45 +186,111 @@ async def test_the_base_class_keeps_nothing_in_the_machine(tmp_path, cls):
     assert await live_through(cls, tmp_path, b"a") == {"calls": ["a"]}
 
 
-async def test_an_override_on_purpose_is_still_called(tmp_path, caplog):
-    called = set()
+@pytest.mark.parametrize("name", REFUSED)
+def test_a_method_that_a_node_must_not_ignore_is_refused_by_its_name(tmp_path, name):
+    mixin = type("Mixin", (), {name: lambda self: None})
 
+    with pytest.raises(PluginError, match=rf"Mine\.{name}: has the name.*BaseStateMachine"):
+        connect(type("Mine", (Notes, mixin), {}), tmp_path)
+
+
+async def test_data_may_have_a_refused_name(tmp_path):
+    class Club(Notes):
+        limit_answers = 3
+
+        def __init__(self):
+            self.users = {}
+
+        @property
+        def settings_command(self):
+            return "none"
+
+        def apply(self, command):
+            self.users[command.decode()] = [self.limit_answers, self.settings_command]
+
+    assert await live_through(Club, tmp_path, b"ann") == {"users": {"ann": [3, "none"]}}
+
+
+@pytest.mark.parametrize("name", sorted({*SHARED} - {"times"}))
+def test_another_method_of_the_contract_is_refused_with_override(tmp_path, name):
+    cls = type("Mine", (Notes,), {name: override(noting(name))})
+
+    with pytest.raises(PluginError, match=rf"Mine\.{name}: has @override"):
+        cls(tmp_path)
+
+
+def wrapping(method):
+    return functools.wraps(method)(hiding(method))
+
+
+def hiding(method):
+    return lambda self: method(self)
+
+
+@pytest.mark.parametrize(
+    "decorate",
+    [lambda method: method, wrapping, hiding, lambda method: hiding(hiding(method)), classmethod],
+)
+def test_a_method_of_the_contract_is_refused_with_super(tmp_path, decorate):
     class Stopping:
+        @decorate
         def stop(self):
-            called.add("stop")
-            SimpleStateMachine.stop(self)
+            super(Stopping, self).stop()  # noqa: UP008 - this form counts too
 
     class Observed(Stopping, Notes):
+        @decorate
         def start(self):
-            called.add("start")
             super().start()
-
-        @override
-        def flush(self):
-            called.add("flush")
-
-        def handle_query(self, query):
-            return b'"direct"'
-
-        def settings_command(self, node):
-            called.add("settings_command")
-
-        def users(self):
-            called.add("users")
-
-        def close(self):
-            called.add("close")
 
     class Further(Observed):
         def start(self):
-            super(type(self), self).start()
-            called.add("further")
+            Observed.start(self)
 
-    Observed(tmp_path / "other")
+    with pytest.raises(PluginError) as refused:
+        Further(tmp_path)
 
-    assert await live_through(Further, tmp_path / "data", b"a") == "direct"
-    assert called == {"start", "further", "stop", "flush", "settings_command", "users", "close"}
-    assert WARNING not in caplog.text
+    start, stop = refused.value.findings
+    assert start.startswith("start: uses super()") and "move its code into __init__" in start
+    assert stop.startswith("stop: uses super()") and "move its code into close" in stop
+
+
+async def test_the_listed_methods_may_be_marked_and_use_super(tmp_path):
+    class Keyed(Notes):
+        @override
+        def get(self, key):
+            return key if key.decode() in self.calls else super().get(key)
+
+        @override
+        def len(self):
+            return super().len() + len(self.calls)
+
+        def get_many(self, keys):
+            return [b"many" for _ in keys]
+
+    (machine := Keyed(tmp_path)).start()
+    await machine.apply_chunk([Entry(1, 1, 0, 0, b"a")])
+
+    assert (machine.get(b"a"), machine.len(), machine.get_many([b"a"])) == (b"a", 1, [b"many"])
+    with pytest.raises(QueryError, match="Keyed has no method get"):
+        machine.get(b"b")
+    machine.stop()
+
+
+def test_a_declaration_may_be_a_property(tmp_path):
+    cls = type("Mine", (Notes,), {"same_commands_as": property(lambda self: ["notes/0"])})
+
+    assert cls(tmp_path).same_commands_as == ["notes/0"]
+
+
+async def test_a_factory_cannot_configure_the_adapter_in_vain(tmp_path):
+    class Limited(Notes):
+        def __init__(self, limit=1):
+            self.limit = limit
+
+    with pytest.raises(AttributeError, match=r"as in Limited\(directory, limit=value\)"):
+        Limited(tmp_path).limit = 3
+
+    assert await live_through(lambda path: Limited(path, limit=3), tmp_path) == {"limit": 3}
 
 
 async def test_super_does_not_make_the_authors_method_the_nodes(tmp_path):
@@ -231,6 +299,7 @@ async def test_super_does_not_make_the_authors_method_the_nodes(tmp_path):
             self.calls.clear()
 
     class Counting(Cache):
+        @override
         def flush(self):
             super().flush()
             self.calls.append("flushed")
@@ -248,7 +317,7 @@ async def test_a_get_that_takes_no_key_is_not_the_nodes(tmp_path):
     machine.start()
 
     with pytest.raises(QueryError, match="has no method get"):
-        Capabilities.of(adapter_of(machine), "queue").get(b"key")
+        machine.get(b"key")
     machine.stop()
 
 
@@ -269,15 +338,17 @@ async def test_a_connection_that_apply_opens_is_committed(tmp_path):
     machine.stop()
 
 
-def test_a_stopped_machine_is_freed(tmp_path):
-    (machine := Notes(tmp_path)).start()
-    machine.stop()
-    key, runner = id(machine), weakref.ref(RUNNERS[id(machine)])
+def test_a_stop_frees_the_authors_object(tmp_path):
+    objects = weakref.WeakSet()
+    members = {"__init__": lambda self: objects.add(self), "get": lambda self, key: None}
+    machine = type("Mine", (Notes,), members)(tmp_path)
 
-    del machine
+    machine.start()
+    while_running = len(objects)
+    machine.stop()
     gc.collect()
 
-    assert (key in RUNNERS, runner()) == (False, None)
+    assert (while_running, len(objects)) == (1, 0)
 
 
 @pytest.mark.parametrize("answer", [lambda: "2031-05-02", lambda: 0, lambda: min([]), list])
@@ -288,17 +359,8 @@ async def test_a_helper_that_only_other_code_calls_does_not_stop_the_node(tmp_pa
     assert await live_through(cls, tmp_path, b"a") == {"calls": ["a"]}
 
 
-async def test_an_error_of_users_is_not_taken_for_no_users(tmp_path):
-    listing = type("Club", (Notes,), {"users": lambda self: ["a member"]})
-    failing = type("Club", (Notes,), {"users": lambda self: 1 / 0})
-
-    assert await live_through(listing, tmp_path, b"a") == {"calls": ["a"]}
-    with pytest.raises(ZeroDivisionError):
-        await live_through(failing, tmp_path)
-
-
 async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
-    adapter = adapter_of(type("Todo", (Notes,), {"next_deadline": lambda self: 50})(tmp_path))
+    adapter = type("Todo", (Notes,), {"next_deadline": lambda self: 50})(tmp_path)
     adapter.start()
 
     before = adapter.next_deadline()
@@ -308,22 +370,29 @@ async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
     adapter.stop()
 
 
-async def test_an_inherited_method_uses_the_contracts_names(tmp_path):
-    class Timed(BaseStateMachine):
-        async def flush_async(self):
-            await BaseStateMachine.flush_async(self)
-            self.calls.append("timed")
+def test_a_marked_deadline_and_its_times_are_passed_on_as_they_are(tmp_path):
+    members = {"next_deadline": override(lambda self: 0), "times": lambda self: (7, 5)}
+    (adapter := type("Todo", (Notes,), members)(tmp_path)).start()
 
-    class Cache(Notes, Timed):
-        def flush(self):
-            self.calls.append("emptied")
+    assert (adapter.next_deadline(), adapter.times()) == (0, (7, 5))
+    adapter.stop()
 
-    (machine := Cache(tmp_path)).start()
-    await machine.flush_async()
-    await adapter_of(machine).flush_async()
 
-    assert machine.calls == ["timed", "timed"]
-    machine.stop()
+async def test_the_node_appends_an_entry_at_a_deadline(tmp_path):
+    class Timed(Notes):
+        due_ms = None
+
+        def apply(self, command):
+            self.due_ms = self.entry.elapsed_ms + 1
+
+        def next_deadline(self):
+            return self.due_ms
+
+    config = NodeConfig(node=NodeSection(data_dir=tmp_path))
+    async with NodeBuilder(config).state_machine(Timed).build() as node:
+        result = await node.propose(b"a")
+
+        await until_async(lambda: node.last_applied.index > result.index)
 
 
 @pytest.mark.slow
@@ -362,28 +431,32 @@ def test_a_parameter_that_gets_the_directory_by_mistake_is_named(
     assert ("Seats.__init__ gets the machine's directory as limit" in caplog.text) == is_warned
 
 
-async def test_the_node_calls_a_patch_of_the_base_class(tmp_path, monkeypatch):
-    inherited, seen = SimpleStateMachine.apply_chunk, []
+@pytest.mark.parametrize(
+    "read",
+    [
+        lambda machine: machine.handle_query(b""),
+        lambda machine: machine.query(b""),
+        lambda machine: json.dumps(vars(machine)).encode(),
+    ],
+)
+def test_a_read_of_the_kit_may_use_the_authors_names_and_the_contracts(tmp_path, read):
+    (machine := Notes(tmp_path)).start()
 
-    async def spy(self, chunk):
-        seen.extend(entry.data for entry in chunk)
-        return await inherited(self, chunk)
-
-    monkeypatch.setattr(SimpleStateMachine, "apply_chunk", spy)
-    await live_through(Notes, tmp_path, b"a")
-
-    assert b"a" in seen
+    assert read_as_author(read, machine) == b'{"calls": []}'
+    machine.stop()
 
 
 async def test_a_shallow_copy_keeps_its_entry_in_any_thread(tmp_path):
+    copies = []
+
     class Undoing(Notes):
         def apply(self, command):
-            self.calls.append(copy.copy(self))
-            return self.calls[0].entry.data
+            copies.append(copy.copy(self))
+            return copies[0].entry.data
 
     (machine := Undoing(tmp_path)).start()
     results = await machine.apply_chunk([Entry(at, 1, 0, 0, b"%d" % at) for at in (1, 2)])
 
     assert [one.value for one in results] == [b"1", b"1"]
-    assert (machine.calls[1].entry.data, machine.calls[1].directory) == (b"2", machine.directory)
+    assert (copies[1].entry.data, copies[1].directory) == (b"2", machine.directory)
     machine.stop()

@@ -6,6 +6,7 @@ import sys
 import attrs
 import pytest
 from conformance.lives import Notes
+from support.wrappers import Wrapper
 
 from dengine_sm import PluginError, Survives
 from dengine_sm._adapters.simple.boundary import adapted
@@ -16,13 +17,15 @@ from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.plugins._loader.trial_run import check_machine
 
 
-class OwnChecksum(Notes):
+class OwnChecksum(Wrapper):
+    wrapped = Notes
+
     async def generate_snapshot_data(self, new_snapshot_dir, last_included):
-        return (await super().generate_snapshot_data(new_snapshot_dir, last_included))[::-1]
+        return (await self.inner.generate_snapshot_data(new_snapshot_dir, last_included))[::-1]
 
     async def apply_snapshot_from_file(self, metadata, snapshot_path):
         metadata = attrs.evolve(metadata, checksum=metadata.checksum[::-1])
-        await super().apply_snapshot_from_file(metadata, snapshot_path)
+        await self.inner.apply_snapshot_from_file(metadata, snapshot_path)
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ import pytest
 from connect.variants import BytesCounter, finished
 from support.polling import until
 from support.variants import usually
+from support.wrappers import Wrapper
 
 from dengine_sm import ClientError, Machine, connect, connect_async, query
 from dengine_sm._base.concurrency import threads
@@ -24,7 +25,10 @@ class Shop(Machine):
         may_end.wait(60)
 
 
-class OwnHandler(BytesCounter):
+class OwnHandler(Wrapper):
+    wrapped = BytesCounter
+    apply_chunk = property(lambda self: self.inner.apply_chunk)
+
     def handle_query(self, query):
         may_end.wait(60)
         return b""

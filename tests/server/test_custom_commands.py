@@ -7,6 +7,7 @@ from http.client import HTTPConnection
 
 import pytest
 from support.sums import Sum
+from support.wrappers import Wrapper
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection, ServerSection
@@ -104,7 +105,9 @@ async def test_needs_the_role_root(tmp_path):
     user = User("reader", ("read:",), "", (hash_token("reader"),))
     stored = Users().with_named_roles(["read:"]).with_user(user).to_command()
 
-    class WithUsers(Sum):
+    class WithUsers(Wrapper):
+        wrapped = Sum
+
         def users(self):
             return stored
 

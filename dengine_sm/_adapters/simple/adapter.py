@@ -14,9 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._adapters.simple.definition import CONTRACT, DECLARATIONS
 from dengine_sm._adapters.simple.losses import WATCHES
 from dengine_sm._adapters.simple.runner import Runner
 from dengine_sm._adapters.simple.thread import Reply
+from dengine_sm._adapters.traits import CUSTOM
 from dengine_sm._base.concurrency.loop_guard import settle
 from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm._base.signatures import attribute
@@ -37,23 +39,26 @@ T = TypeVar("T")
 class Adapter(BaseStateMachine):
     """A `StateMachine` that any thread may call; it passes the calls to the machine's thread.
 
-    The adapter has no state of its own. Everything that changes is in its `Runner`.
+    Of the author's class, the adapter has only the declarations and methods that its runner offers.
     """
 
+    __traits__ = CUSTOM
     has_key_value_commands: bool | None = False
+    runner: Runner
 
     def __init__(self, runner: Runner) -> None:
-        self.runner = runner
-        self.directory = runner.directory
-        self.__adapted_class__ = runner.cls
+        vars(self).update(runner.offered(), runner=runner, __adapted_class__=runner.cls)
+        vars(self).update(directory=runner.directory, _newest_snapshot=None)
 
-    @property
-    def _newest_snapshot(self) -> SnapshotMetadata | None:
-        return self.runner.newest_snapshot
-
-    @_newest_snapshot.setter
-    def _newest_snapshot(self, metadata: SnapshotMetadata | None) -> None:
-        self.runner.newest_snapshot = metadata
+    def __setattr__(self, name: str, value: object) -> None:
+        # A factory may mean to configure the author's object, which would never see the value.
+        if not (name in CONTRACT or name in DECLARATIONS or hasattr(self, name)):
+            cls = self.runner.cls.__name__
+            raise AttributeError(
+                f"{cls}(directory) returns an adapter, which creates a new {cls} at each start; "
+                f"pass {name} to __init__ instead, as in {cls}(directory, {name}=value)"
+            )
+        super().__setattr__(name, value)
 
     def start(self) -> None:
         """Create the empty state."""
@@ -63,7 +68,7 @@ class Adapter(BaseStateMachine):
 
         if not runner.thread.is_started:
             runner.last = LogId.ZERO
-            runner.newest_snapshot = None
+            self._newest_snapshot = None
             runner.thread.start()
             try:
                 runner.thread.call(runner.create_state)
@@ -105,7 +110,7 @@ class Adapter(BaseStateMachine):
     def get(self, key: bytes) -> bytes | None:
         """Raise `QueryError`: only a subclass of `SimpleStateMachine` can have keys."""
         self.runner.thread.require_running()
-        raise QueryError(f"{self.runner.cls.__name__} has no method get: expected a query")
+        raise QueryError(f"{self.runner.cls.__name__} {self.runner.NO_KEYS}: expected a query")
 
     def len(self) -> int:
         """Return 0, because only a subclass of `SimpleStateMachine` can count its items."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,18 +15,16 @@ if TYPE_CHECKING:
     from sqlite3 import Connection
 
 
-def connections_of(
-    machine: object, slots: Iterable[str], ignored: Container[str] = ()
-) -> dict[str, Connection]:
+def connections_of(machine: object, slots: Iterable[str]) -> dict[str, Connection]:
     """Return an object's attributes that are `sqlite3` connections, by name.
 
-    This looks at the attributes in `__dict__` that are not `ignored`, and at the named `slots`.
+    This looks at the attributes in `__dict__`, and at the named `slots`.
     """
     connections = {}
     if kind := getattr(sys.modules.get("sqlite3"), "Connection", None):
         # Loops are faster than comprehensions, and this runs for each entry.
         for name, value in getattr(machine, "__dict__", {}).items():
-            if isinstance(value, kind) and name not in ignored:
+            if isinstance(value, kind):
                 connections[name] = value
         for name in slots:
             if isinstance(value := getattr(machine, name, None), kind):

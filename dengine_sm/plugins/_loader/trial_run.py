@@ -26,7 +26,6 @@ from typing import Any, NamedTuple
 from dengine_sm._adapters.capabilities import length_of
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._adapters.simple.boundary import authors_object
-from dengine_sm._adapters.simple.plain import PlainAdapter
 from dengine_sm._base.concurrency.frames import current_frames
 from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
 from dengine_sm._base.concurrency.threads import awaited
@@ -946,7 +945,7 @@ def _share_a_container(used: StateMachine, new: StateMachine) -> bool:
     new_object = authors_object(new)
 
     owners = [new_object]
-    if not isinstance(new, PlainAdapter):  # that adapter checks the containers of its class itself
+    if not isinstance(new, Adapter):  # an adapter copies or checks the containers of its class
         owners += type(new_object).__mro__
     names = {name for owner in owners for name in getattr(owner, "__dict__", ())}
 

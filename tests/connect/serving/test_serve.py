@@ -11,7 +11,6 @@ from connect.election_clock import election, worker_state
 from connect.served_machines import STEPS, Declared, DeclaredHundreds, Plain, Shop, User
 from connect.served_machines import opened as opened
 from support.polling import until, until_async
-from support.sums import Sum
 from support.urls import url  # noqa: F401 - a fixture
 
 from dengine_sm import (
@@ -57,22 +56,6 @@ class Second(Shop, version=2):
     def halve(self) -> float:
         self.count /= 2
         return self.count
-
-
-class PlainSum:
-    snapshot_format = "sum/1"
-
-    def apply(self, command):
-        return b""
-
-    def query(self, query):
-        return b""
-
-    def save(self, path):
-        path.write_text("")
-
-    def load(self, path):
-        path.read_text()
 
 
 class Ticking(Shop):
@@ -415,14 +398,6 @@ def test_a_machine_accepts_only_true_as_needs_serve(value):
 
     with pytest.raises(TypeError, match=r"remove the keyword, and call serve\(\)"):
         type("Wrong", (Machine,), {}, needs_serve=value)
-
-
-@pytest.mark.parametrize("base", [Sum, PlainSum])
-def test_a_custom_machine_accepts_only_true_as_needs_serve(tmp_path, base):
-    connect(type("Accepted", (base,), {"needs_serve": True}), tmp_path)
-
-    with pytest.raises(ConfigError, match=r"remove the attribute, and call serve\(\)"):
-        connect(type("Wrong", (base,), {"needs_serve": False}), tmp_path)
 
 
 @pytest.mark.slow

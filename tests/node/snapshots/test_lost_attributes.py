@@ -179,25 +179,15 @@ class ReadsItsHolds(Subclass):
         self.holds = defaultdict(list)
 
     def apply(self, command):
-        self.handle_query(b"all")
+        self.query(b"all")
         self.holds["all"].append(1)
 
     def query(self, query):
         return json.dumps(self.holds[query.decode()]).encode()
 
 
-class HoldsInItsOverride(ReadsItsHolds):
-    def apply(self, command):
-        pass
-
-    async def apply_chunk(self, chunk):
-        self.holds["all"] += [1 for entry in chunk if entry.data]
-        return await super().apply_chunk(chunk)
-
-
-@pytest.mark.parametrize("machine", [ReadsItsHolds, HoldsInItsOverride])
-async def test_a_query_does_not_hide_a_loss(virtual_time, start, machine):
-    node = await start("a", machine, is_shared=False)
+async def test_a_query_does_not_hide_a_loss(virtual_time, start):
+    node = await start("a", ReadsItsHolds, is_shared=False)
     await seats_of(node)
     await node.propose(b"A1")
     await seats_of(node)

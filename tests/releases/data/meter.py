@@ -53,4 +53,6 @@ def meter(case, version):
     cls = (Meter, FineMeter)[version - 1]
     if not hasattr(dengine_sm, "PlainStateMachine"):
         return type("Meter", (cls, SimpleStateMachine), {})
-    return cls if "plain" in case else type("Meter", (cls, SimpleStateMachine), {}, strict=True)
+    # The release that writes the data needs this keyword for a strict version entry.
+    keywords = {"strict": True} if hasattr(SimpleStateMachine, "apply_chunk") else {}
+    return cls if "plain" in case else type("Meter", (cls, SimpleStateMachine), {}, **keywords)

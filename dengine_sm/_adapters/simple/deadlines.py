@@ -1,0 +1,44 @@
+"""Calls the `next_deadline` and `times` of a `SimpleStateMachine`, which may be the author's own.
+
+Without `@override`, the name of such a method may be a coincidence. So a failure or a result of the
+wrong type, which would stop the node, only causes a warning.
+"""
+
+from __future__ import annotations
+
+from dengine_sm._adapters.simple.runner import Runner
+from dengine_sm._base.reporting.log_once import warn_once
+
+_NO_ANSWER = {"next_deadline": None, "times": (0, 0)}
+_MISTAKEN = (
+    "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
+    "ignores that. Rename the method"
+)
+
+
+def ask(runner: Runner, name: str) -> object:
+    """Call one of the two methods in the caller's thread, because the event loop must not wait."""
+    machine = runner.machine()
+    return _NO_ANSWER[name] if machine is None else getattr(machine, name)()
+
+
+def ask_leniently(runner: Runner, name: str) -> object:
+    """Call one of the two methods, and replace a failure or a wrong result by no answer."""
+    try:
+        answer = ask(runner, name)
+    except Exception as exc:
+        problem = f"has raised {type(exc).__name__}"
+    else:
+        match name, answer:
+            case "next_deadline", int() | float():
+                # A deadline that has passed is not reported. The node would append empty entries to
+                # trigger it. But `apply` never gets those, so the deadline might stay due forever.
+                return answer if answer > runner.elapsed_ms else None
+            case "next_deadline", None:
+                return None
+            case "times", [int(), int()]:
+                return tuple(answer)
+        problem = f"has returned {type(answer).__name__}"
+
+    warn_once("dengine_sm.node", _MISTAKEN, runner.cls.__name__, name, problem)
+    return _NO_ANSWER[name]

@@ -1,0 +1,98 @@
+"""Refuses the methods of a `SimpleStateMachine` that are meant for a node, which never calls them.
+
+A subclass may use the contract's names for its own methods, such as a cache's `flush`. The
+docstring of `SimpleStateMachine` teaches the rule that tells such a method from an override.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partialmethod, singledispatchmethod
+
+from dengine_sm._adapters.simple.definition import CONTRACT, OPTIONAL, is_marked
+from dengine_sm._base.signatures import attribute
+from dengine_sm.contract import BaseStateMachine
+
+REFUSED = {
+    "apply_chunk": "move its code into apply",
+    "generate_snapshot_data": "move its code into save",
+    "apply_snapshot_from_file": "move its code into load",
+    "handle_query": "move its code into query",
+    "settings_command": "send the settings as a command",
+    "limit_answers": "limit the answers in apply",
+    "destroy_state": "keep the state in self.directory",
+    "users": "",
+}
+"""The names that no method may have, each with the way to do its work in four methods, if any.
+
+If a node ignored one of these, a replay could give another state, or a server demand no login.
+"""
+_WAYS = {"start": "move its code into __init__", "stop": "move its code into close"}
+
+
+def override_findings(cls: type) -> list[str]:
+    """Return a message for each method of a subclass that a node would ignore by mistake."""
+    findings = []
+    for name in CONTRACT:
+        if name in REFUSED:
+            if has_method(cls, name):
+                findings.append(refusal(name))
+        elif name not in OPTIONAL and (sign := _sign_of_override(cls, name)):
+            findings.append(refusal(name, sign))
+    return findings
+
+
+def refusal(name: str, sign: str = "has the name of a method of the contract") -> str:
+    """Return the finding for an override, with the ways to correct it."""
+    remedy = "subclass BaseStateMachine instead"
+    if way := REFUSED.get(name) or _WAYS.get(name):
+        remedy = f"{way}, or {remedy}"
+    return (
+        f"{name}: {sign}, but a node never calls it on a SimpleStateMachine. Rename it if it is "
+        f"only for your own code. Otherwise {remedy}"
+    )
+
+
+def has_method(cls: type, name: str) -> bool:
+    """Tell whether a class has a method of this name, and not data or a property."""
+    member = inspect.getattr_static(cls, name, None)
+    if isinstance(member, type):
+        return False
+    return callable(member) or isinstance(
+        member, classmethod | partialmethod | singledispatchmethod
+    )
+
+
+def _sign_of_override(cls: type, name: str) -> str:
+    """Say what shows that a class overrides a method of the contract; empty if nothing does."""
+    if not has_method(cls, name):
+        return ""
+    owners = [base for base in cls.__mro__ if name in vars(base) and base is not BaseStateMachine]
+    if not owners:
+        return ""
+
+    # Only the last class in the MRO counts. The methods before it override the author's own.
+    for function in _layers_of(vars(owners[-1])[name], name):
+        if is_marked(function):
+            return "has @override"
+        # Python gives a method the closure variable `__class__` if it names `super`, in any form.
+        if inspect.isfunction(function) and "__class__" in function.__code__.co_freevars:
+            return "uses super()"
+    return ""
+
+
+def _layers_of(method: object, name: str) -> Iterator[object]:
+    """Yield a method, and each function of the same name that its decorators hold."""
+    layers = [method]
+    for layer in layers:
+        if layer is method or attribute(layer, "__name__") == name:
+            yield layer
+
+        # A decorator without `functools.wraps` has the function only in its closure.
+        held = [attribute(layer, "__wrapped__")]
+        for cell in attribute(layer, "__closure__") or ():
+            with suppress(ValueError):  # the variable has no value yet
+                held.append(cell.cell_contents)
+        layers += [inner for inner in held if inspect.isfunction(inner) and inner not in layers]
