@@ -45,13 +45,24 @@ def own_handover(cluster, mark, *, is_offer):
     return "state", pack_handover(cluster.log.node_name, mark.index, is_offer=is_offer)
 
 
-async def test_a_published_snapshot_at_the_version_entry_needs_no_handover(cluster):
+async def test_a_published_snapshot_after_the_version_entry_needs_no_handover(cluster):
     mark = await cluster.mark()
-    await cluster.publish(mark)
+    later = await cluster.mark()
+    await cluster.publish(later)
 
     assert await ends(begin_waiting(cluster, mark))
 
-    assert cluster.records_after(mark) == []
+    assert cluster.records_after(later) == []
+
+
+async def test_the_published_last_state_is_converted_without_waiting_for_old_nodes(cluster):
+    cluster.join("old")
+    mark = await cluster.mark()
+    await cluster.publish(mark)
+
+    assert await ends(begin_waiting(cluster, mark, has_replayed=True))
+
+    assert cluster.records_after(mark) == [own_handover(cluster, mark, is_offer=True)]
 
 
 async def test_the_first_node_to_offer_its_state_goes_on(cluster):
@@ -70,15 +81,27 @@ async def test_a_node_waits_for_the_one_that_has_offered_first(cluster, first_no
     mark = await cluster.mark()
     await cluster.tell(pack_handover("b", mark.index, is_offer=True))
     waiting = begin_waiting(cluster, mark)
+    await cluster.publish(mark)
     assert not await ends(waiting)
+    assert cluster.records_after(mark)[1:] == [own_handover(cluster, mark, is_offer=True)]
 
     if first_node == "publishes":
-        await cluster.publish(mark)
+        await cluster.publish(await cluster.mark())
     else:
         cluster.leave("b")
 
     assert await ends(waiting)
-    assert cluster.records_after(mark)[1:] == [own_handover(cluster, mark, is_offer=True)]
+
+
+async def test_an_old_host_whose_save_stops_its_heartbeats_is_waited_for_a_while(cluster):
+    await add_host(cluster, "old")
+    waiting = begin_waiting(cluster, await cluster.mark(), has_replayed=True)
+    assert not await ends(waiting)
+
+    cluster.leave("old")
+
+    assert not await ends(waiting, 9.5)
+    assert await ends(waiting, 1)
 
 
 @pytest.mark.parametrize("last_node", ["waits too", "leaves"])
@@ -202,6 +225,17 @@ async def test_a_request_that_the_hosts_decline_is_repeated_once(cluster):
 
     assert await ends(asking)
     assert mark_count(cluster) == 2
+
+
+async def test_a_request_ends_if_the_checksums_of_the_hosts_differ(cluster):
+    for name in "bc":
+        await add_host(cluster, name)
+    asking = await begin_asking(cluster)
+
+    for name in "bc":
+        await cluster.tell(pack_state(name, cluster.index, 32 * name.encode()))
+
+    assert await ends(asking)
 
 
 async def test_a_request_is_repeated_if_the_uploader_is_gone(cluster):

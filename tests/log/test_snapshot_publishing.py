@@ -107,13 +107,27 @@ async def test_a_snapshot_without_a_mark_is_not_uploaded(cluster):
     assert await cluster.published() == []
 
 
-async def test_before_a_version_entry_a_node_uploads_although_it_was_not_first(cluster):
+@pytest.mark.parametrize("first_node", ["publishes", "declines", "leaves", "hangs"])
+async def test_before_a_version_entry_a_node_steps_in_if_the_first_one_fails(cluster, first_node):
+    cluster.join("b")
     mark = await version_mark(cluster)
     await tell_checksum(cluster, "b", mark)
+    publishing = begin_publishing(cluster, mark)
+    assert not await ends(publishing, 9)
+    assert not cluster.servers.blobs
 
-    assert await ends(begin_publishing(cluster, mark))
+    if first_node == "publishes":
+        await cluster.publish(mark)
+    elif first_node == "declines":
+        await cluster.tell(pack_skipped("b", [mark.index]))
+    elif first_node == "leaves":
+        cluster.leave("b")
+    else:
+        await asyncio.sleep(1)
 
+    assert await ends(publishing)
     assert await cluster.published() == [mark.index]
+    assert len(cluster.servers.blobs) == 1
 
 
 async def test_publishing_does_not_wait_for_a_node_that_is_stuck_applying(tmp_path):
