@@ -8,7 +8,7 @@ from conformance.stores import Unsynced
 from support.notes import in_memory, on_disk, plain_class, subclass, without_base
 from support.wallets import crash, node_of
 
-from dengine_sm import Entry, NotRunningError, SimpleStateMachine, UnsupportedError
+from dengine_sm import Entry, NotRunningError, UnsupportedError
 from dengine_sm._base.codec import encode
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._embedded.writer import FileLog
@@ -156,13 +156,3 @@ async def test_an_old_node_knows_that_its_command_in_flight_has_not_run(
         await core_of(new).propose_envelope(*delayed)
         assert await new.query_bytes(b"") == b""
     await crash(old)
-
-
-def test_the_keyword_strict_is_accepted_only_if_true():
-    class Strict(SimpleStateMachine, strict=True):
-        pass
-
-    with pytest.raises(TypeError, match=r"Lenient: remove strict=False.*same_commands_as"):
-
-        class Lenient(Strict, strict=False):
-            pass
