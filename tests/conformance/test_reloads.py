@@ -21,7 +21,6 @@ from dengine_sm.conformance._subject.subject import Subject
 UPGRADES = {one.__name__: one for one in versions.UPGRADES}
 REPEATS = """
     Limited SecondBank LosesAll KeepsTheUnit SwapsTwoFields GuessesTheNextNumber DropsEmptyAccounts
-    AlsoPaysDouble
 """.split()  # noqa: SIM905 - many names
 """Each takes seconds, and another machine reaches the same comparison."""
 PLUGIN = """
@@ -100,30 +99,6 @@ def test_only_a_faulty_upgrade_fails(name, tmp_path):
 
     expected = getattr(cls, "finding", None)
     assert expected in str(findings) if expected else findings == []
-
-
-@pytest.mark.slow
-def test_an_added_command_passes_with_a_warning_that_names_only_it(tmp_path):
-    findings, (warning,) = upgrade(versions.AddsACommand, tmp_path, versions.First)
-
-    assert findings == []
-    assert "only 'accounts/1' rejects b'freeze ann', b'freeze bob', although" in warning
-
-
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_each_report_has_the_warning_of_an_added_command(tmp_path):
-    install(tmp_path, "accounts", PLUGIN.replace("ConvertsToTuples", "AddsACommand"))
-    earlier = "--earlier=conformance.versions:First"
-    options = "--profile quick --json out.json --report out.html -- -k snap_2"
-
-    finished = run(f"dengine-sm conformance accounts {earlier} {options}", tmp_path)
-
-    (clause,) = json.loads((tmp_path / "out.json").read_text())["clauses"]
-    (warning,) = clause["warnings"]
-    assert clause["outcome"] == "passed"
-    assert f"SNAP-2: warning: {warning['what']}" in finished.stdout
-    assert warning["remedy"] in (tmp_path / "out.html").read_text()
 
 
 @pytest.mark.parametrize(

@@ -158,48 +158,6 @@ class KeepsItsFormat(LimitsOldCommands):
     snapshot_format, readable_formats = "accounts/1", ()
 
 
-class ClaimsTheSameCommands(Limited):
-    finding, same_commands_as = "although same_commands_as lists", ("accounts/1",)
-
-
-class AddsACommand(First):
-    """After `freeze`, the old commands succeed, fail and answer otherwise than in `First`."""
-
-    snapshot_format = "accounts/2"
-    readable_formats = same_commands_as = ("accounts/1",)
-
-    def apply(self, command):
-        if command.startswith(b"freeze"):
-            super().apply(command.replace(b"freeze", b"close"))
-            self.opened += 10
-            return None
-        return super().apply(command)
-
-    def convert(self):
-        pass
-
-
-class AlsoClosesTwice(AddsACommand):
-    """Every result that changes is a rejection by the old version, and no read shows why."""
-
-    earlier, finding = First, ClaimsTheSameCommands.finding
-    closed = ()
-
-    def apply(self, command):
-        if command in self.closed and command[6:].decode() not in self.accounts:
-            return None
-        answer = super().apply(command)
-        self.closed += (command,) if command.startswith(b"close") else ()
-        return answer
-
-
-class AlsoPaysDouble(AddsACommand):
-    earlier, finding = First, LosesAll.finding
-
-    def pay(self, account, euros):
-        super().pay(account, 2 * euros)
-
-
 class ListsAnotherFormat(Limited):
     finding, readable_formats = "that it lists 'accounts/1'", ("accounts/0",)
 

@@ -149,17 +149,28 @@ class SnapshotChecks:
         - a call raises, or the upgraded state answers differently after its next snapshot;
         - the upgraded state differs from the replay in a part of an answer that the earlier version
           has shown too;
-        - the replay rejects a command that was accepted, and so loses what the snapshot keeps;
-        - a result changes although `same_commands_as` lists the format, with either `Entry.format`.
-          A command that only the earlier version rejects gets a warning, and is left out.
+        - the replay rejects a command that was accepted, and so loses what the snapshot keeps.
 
         Answers are split into the fields of JSON or CBOR, or into lines and words. An old part
         corresponds to a new one if they map one to one over all histories, so names, order and
         units may change. A part without a counterpart, such as a new timestamp or a value that is
         computed from several old ones, is listed as not tested.
 
+        **Upgrades with `same_commands_as`.** The histories of a version that is listed there have
+        all commands, also new and rejected ones. The check fails if:
+
+        - a result under the old `Entry.format` is not the old code's, apart from the reason of a
+          rejection. Under the new format, any rule may change;
+        - the three ways differ in any answer, before or after the switch to the new format, or in a
+          reproducible snapshot;
+        - a load of the old snapshot gives other answers under another hash seed, or uses a clock,
+          randomness or the environment to convert it.
+
+        A query may change, so a read that differs from the old code's in all three ways gets only a
+        warning. Without `same_commands_as`, one host converts for all, and may draw random values.
+
         Given only a snapshot, the check fails if a call raises, if the state is empty, or if the
-        next snapshot changes it.
+        next snapshot changes it. With `same_commands_as`, it also compares the loads.
         """
         trial.explore(_install_and_go_on)
         if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):

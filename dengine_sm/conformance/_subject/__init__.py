@@ -4,6 +4,7 @@ subject.py             the machine, and how another process finds it
 trial.py               Trial: one run of a check; Case: one history in it; the decorator `check`
 oracle.py              the expected results and states of a Case
 driver.py              blocking calls to a machine
+earlier_code.py        the class of an earlier version, for the tests of an upgrade
 shapes.py              the types that a plugin's methods must return
 effect_log.py          turns commands into log entries, for a machine that logs effects
 replicas.py            machines that restart or install snapshots, beside a machine that does not
