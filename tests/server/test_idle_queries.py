@@ -29,7 +29,7 @@ class Parcel:
     town: str
 
 
-class Depot(Machine, strict=True):
+class Depot(Machine):
     parcels: Table[int, Parcel] = table(indexes=["town"])
 
     @command

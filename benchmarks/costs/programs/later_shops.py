@@ -9,7 +9,7 @@ from shop import Order
 from dengine_sm import Machine, Table, migration, table
 
 
-class Indexed(Machine, data_name="Shop", strict=True, needs_serve=True):
+class Indexed(Machine, data_name="Shop"):
     orders: Table[int, Order] = table(indexes=["email", "day"])
 
 
@@ -25,7 +25,7 @@ class OrderInCents:
     cents: int
 
 
-class Migrated(Machine, data_name="Shop", strict=True, needs_serve=True):
+class Migrated(Machine, data_name="Shop"):
     orders: Table[int, OrderInCents] = table(indexes=["email"])
 
     @migration("orders.amount", fills="orders.cents")

@@ -17,7 +17,7 @@ class Order:
 ANY_ORDER = Order("someone@example.org", date(2030, 1, 1), Decimal(1))
 
 
-class Shop(Machine, strict=True, needs_serve=True):
+class Shop(Machine):
     orders: Table[int, Order] = table(indexes=["email"])
 
     @command
