@@ -55,6 +55,18 @@ async def test_an_older_caller_may_do_anything_but_erase_the_key(service):
     assert eval(users) == [NICKED, {"name": "x"}, {"name": "x"}]
 
 
+async def test_a_caller_without_a_typed_dict_does_not_erase_the_key(service):
+    _, new, node = service
+    caller = shop(BODY, "import dataclasses\n@dataclasses.dataclass\nclass User:\n    name: str")
+
+    with pytest.raises(CommandFailed, match=r"its caller lacks the field User\.nick"):
+        await put(node, caller.Shop, 1, caller.User("x"))
+    await put(node, caller.Shop, 3, caller.User("x"))
+
+    users = await node.query(new.ask, "self.users[1], self.users[3]")
+    assert eval(users) == (NICKED, {"name": "x"})
+
+
 async def test_a_caller_that_knows_the_key_may_change_and_erase_it(service):
     _, new, node = service
 
