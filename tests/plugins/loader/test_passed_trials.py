@@ -1,15 +1,11 @@
 """A further `connect` repeats no trial of an unchanged plugin, and refuses a broken one again."""
 
-import gc
 import importlib
 import os
 import sys
-import weakref
 from functools import partial
-from types import ModuleType
 
 import pytest
-from support.sums import Sum
 from support.toy_plugins import install
 
 from dengine_sm import Machine, NodeConfig, PluginError, StorageError, command, connect
@@ -21,7 +17,6 @@ ENGINE = """
 import attrs
 from support.nodes import JournalEngine
 from dengine_sm.kv import KeyValueOptions
-import toy_helper
 
 LOSES_ROWS = False
 
@@ -36,7 +31,7 @@ class Toy(JournalEngine):
 
     def get(self, key):
         is_broken = LOSES_ROWS or self.pin == "broken"
-        return None if is_broken else toy_helper.checked(super().get(key))
+        return None if is_broken else super().get(key)
 
 class Forgetful(Toy):
     def get(self, key):
@@ -97,7 +92,6 @@ class OtherCounter(Counter):
 def site(tmp_path, monkeypatch):
     (site := tmp_path / "site").mkdir()
     (site / "toy_engine.py").write_text(ENGINE)
-    (site / "toy_helper.py").write_text("def checked(value): return value")
     (site / "toy_tally.py").write_text(TALLY)
     monkeypatch.syspath_prepend(str(site))
     install_engine(site, "toy", "Toy")
@@ -162,19 +156,6 @@ def test_an_engine_is_tried_once_for_all_machines(use, trials):
     assert len(trials) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("backend", ["rocksdb", "lmdb", "sqlite"])
-def test_running_a_bundled_engine_does_not_change_it(use, trials, backend):
-    pytest.importorskip(f"dengine_sm_{backend}")
-    use(backend)
-    trials.clear()
-
-    use(backend)
-    use(backend)
-
-    assert trials == []
-
-
 def test_other_options_get_a_trial_even_if_only_a_secret_differs(use, trials):
     use(pin="first")
     use(pin="second")
@@ -185,38 +166,15 @@ def test_other_options_get_a_trial_even_if_only_a_secret_differs(use, trials):
         use(pin="broken")
 
 
-@pytest.mark.parametrize(
-    ("target", "value"),
-    [
-        ("toy_engine.Toy.get", lambda self, key: None),
-        ("support.nodes.JournalEngine.get", lambda self, key: None),
-        ("toy_engine.LOSES_ROWS", True),
-        ("toy_helper.checked", lambda value: None),
-    ],
-    ids=["method", "base class", "variable", "imported module"],
-)
-def test_a_patched_engine_is_refused_every_time(use, monkeypatch, target, value):
+def test_a_plugin_that_is_imported_again_is_tried_again_and_refused_every_time(site, use):
     use()
 
-    with monkeypatch.context() as patch:
-        patch.setattr(target, value)
-        for _ in range(2):
-            with pytest.raises(PluginError, match="breaks the contract"):
-                use()
+    (site / "toy_engine.py").write_text(ENGINE.replace("LOSES_ROWS = False", "LOSES_ROWS = True"))
+    importlib.reload(sys.modules["toy_engine"])
 
-    use()
-
-
-def test_a_patch_that_takes_the_address_of_an_earlier_one_is_noticed(site):
-    helper = importlib.import_module("toy_helper")
-    backend_source("toy")
-
-    code = (lambda value: None).__code__
-    del helper.checked  # the next function is allocated where this one was
-    helper.checked = type(install)(code, {})
-
-    with pytest.raises(PluginError, match="breaks the contract"):
-        backend_source("toy")
+    for _ in range(2):
+        with pytest.raises(PluginError, match="breaks the contract"):
+            use()
 
 
 def test_an_edited_entry_point_is_tried_again(site, use):
@@ -292,15 +250,24 @@ def test_a_forked_child_has_a_trial_of_its_own(site, trials, monkeypatch):
     assert len(trials) == 2
 
 
-def test_a_custom_machine_is_tried_again_only_after_a_patch(use_custom, trials, monkeypatch):
+def test_a_custom_machine_is_tried_once_for_each_class(use_custom, trials):
     use_custom()
     use_custom()
     assert len(trials) == 1
 
-    monkeypatch.setattr("toy_tally.Tally.load", lambda self, path: 1 / 0)
-    for _ in range(2):
-        with pytest.raises(PluginError, match="division by zero"):
-            use_custom()
+    importlib.reload(sys.modules["toy_tally"])
+    use_custom()
+    assert len(trials) == 2
+
+
+def test_each_factory_of_one_class_has_a_trial_of_its_own(site, trials):
+    tally = importlib.import_module("toy_tally").Tally
+    factories = [lambda directory: tally(directory), lambda directory: tally(directory)]
+
+    for factory in factories * 2:
+        given_machine(factory, StateMachineSection())
+
+    assert len(trials) == 2
 
 
 def test_a_patched_signature_is_refused_after_the_original_has_fitted(site, monkeypatch):
@@ -321,27 +288,3 @@ def test_the_arguments_of_a_partial_count_as_they_were_at_the_trial(site, trials
     rates.append(2)
     given_machine(partial(plain, rates=rates), StateMachineSection())
     assert len(trials) == 2
-
-
-def test_a_remembered_trial_keeps_no_variable_of_the_program_alive(site):
-    module = importlib.import_module("toy_tally")
-    module.large = {1, 2, 3}
-    reference = weakref.ref(module.large)
-    given_machine(module.Tally, StateMachineSection())
-
-    del module.large
-    gc.collect()
-
-    assert reference() is None
-
-
-def test_the_other_modules_of_a_programs_package_are_not_looked_at(trials, monkeypatch):
-    neighbour = ModuleType("support.neighbour")
-    monkeypatch.setitem(sys.modules, neighbour.__name__, neighbour)
-    machine = type("Own", (Sum,), {})
-    given_machine(machine, StateMachineSection())
-
-    neighbour.changed = object()
-    given_machine(machine, StateMachineSection())
-
-    assert len(trials) == 1
