@@ -9,14 +9,13 @@ stops before that command. The snapshot stays on this host, because a shared log
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._version_entries import split_by_version
 from dengine_sm.log.contract import Committed
-from dengine_sm.log.store import StoreFullError
+from dengine_sm.node._commands.remedy import search_answer
 from dengine_sm.node._replay_guard import ReplayGuard
 from dengine_sm.node._role import Role
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
@@ -24,9 +23,6 @@ from dengine_sm.node._state import chunks
 from dengine_sm.node._state.custom_parts import CustomParts
 from dengine_sm.node._state.failed_command import FailedCommand
 from dengine_sm.node._state.machine_manager import MachineManager
-
-_SEARCH_S = 5.0
-"""How long a host waits for another host's checksum of the failed command's answer."""
 
 logger = logging.getLogger("dengine_sm.node")
 
@@ -94,13 +90,8 @@ async def _last_to_save(failed: FailedCommand, custom: CustomParts, manager: Mac
     first = min(failed.suspects)
     last = max(failed.suspects)
 
-    if (exchange := custom.exchange) is not None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_SEARCH_S):
-                with suppress(StoreFullError):
-                    await exchange.tell_raised(last)
-                if await exchange.is_answered(last):
-                    return 0
+    if custom.exchange is not None and await search_answer(custom.exchange, last):
+        return 0
 
     answered = max(custom.last_answered(first), manager.directory.reached.index)
     return 0 if answered >= last else max(answered, first - 1)
