@@ -9,7 +9,7 @@ from __future__ import annotations
 import io
 import json
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -24,50 +24,87 @@ _KEY = "deploy_progress"
 _MOST_READS = 5
 
 
-class _Note:
-    """A small file through which one process shows a text to the others of its data directory.
+class LockedFile:
+    """A small file that one process shows to the others of its data directory.
 
     The writer keeps the file locked, so readers can tell when the writer has died. An instance is
     not thread-safe.
+
+    Args:
+        data_dir: the data directory.
+        prefix: what the names of all files of this kind begin with.
     """
 
+    def __init__(self, data_dir: Path, prefix: str) -> None:
+        self.path = data_dir / _FOLDER / f"{prefix}{os.getpid()}-{os.urandom(4).hex()}"
+        self._file: io.FileIO | None = None
+
+    def exists(self) -> bool:
+        """Tell whether the file was written, and has not been deleted since."""
+        return self._file is not None and self.path.exists()
+
+    def write(self, content: bytes) -> None:
+        """Create or replace the file, or raise `OSError`. The folder `.connect/` must exist."""
+        new_path = self.path.with_name(f"new-{self.path.name}")
+        earlier_file = self._file
+        try:
+            self._file = uninherited_file(new_path, "w")
+            lock(self._file.fileno(), is_shared=False)
+            self._file.write(content)
+            # The rename follows the lock, because readers delete an unlocked file as stale.
+            new_path.rename(self.path)
+        finally:
+            if earlier_file is not None:
+                earlier_file.close()
+            new_path.unlink(missing_ok=True)
+
+    def remove(self) -> None:
+        """Remove the file, if it was written."""
+        file, self._file = self._file, None
+        if file is not None:
+            with suppress(OSError):
+                self.path.unlink()
+            file.close()
+
+
+def live_files(data_dir: Path, prefix: str) -> Iterator[tuple[Path, bytes]]:
+    """Yield the path and content of each `LockedFile` of a kind; delete those of dead processes."""
+    paths = [*(data_dir / _FOLDER).glob(f"{prefix}*")]
+    for path in paths:  # this loop appends the paths that it has to read again
+        with suppress(OSError), open(path, "rb") as file:
+            try:
+                lock(file.fileno(), is_shared=True)
+            except BlockingIOError:
+                yield path, file.read()
+            else:
+                if os.path.samestat(os.fstat(file.fileno()), path.stat()):
+                    path.unlink()
+                elif paths.count(path) < _MOST_READS:  # the writer has just replaced the file
+                    paths.append(path)
+
+
+class _Note:
+    """A `LockedFile` with a text that is only a hint, so that I/O errors are ignored."""
+
     _prefix: str
-    """What the file names of all notes of this kind begin with."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
-        self._path = data_dir / _FOLDER / f"{self._prefix}{os.getpid()}-{os.urandom(4).hex()}"
-        self._file: io.FileIO | None = None
+        self._file = LockedFile(data_dir, self._prefix)
 
     def _make_folder(self) -> None:
         # The data directory is missing until its first node has created it.
         with suppress(OSError):
-            self._path.parent.mkdir(mode=0o700, exist_ok=True)
+            self._file.path.parent.mkdir(mode=0o700, exist_ok=True)
 
     def _write(self, text: str) -> None:
-        """Replace the note's text, ignoring I/O errors, so that a full disk fails no call."""
         _notes(self._data_dir, self._prefix)  # removes the files of dead processes
-        new_path = self._path.with_name(f"new-{self._path.name}")
-        earlier_file = self._file
-        with suppress(OSError):
-            try:
-                self._file = uninherited_file(new_path, "w")
-                lock(self._file.fileno(), is_shared=False)
-                self._file.write(text.encode())
-                # The rename follows the lock, because readers delete an unlocked note as stale.
-                new_path.rename(self._path)
-            finally:
-                if earlier_file is not None:
-                    earlier_file.close()
-                new_path.unlink(missing_ok=True)
+        with suppress(OSError):  # a full disk must fail no call
+            self._file.write(text.encode())
 
     def clear(self) -> None:
         """Remove the note, if there is one."""
-        file, self._file = self._file, None
-        if file is not None:
-            with suppress(OSError):
-                self._path.unlink()
-            file.close()
+        self._file.remove()
 
 
 class StoodDownMark:
@@ -192,22 +229,8 @@ def _with_checks(machine: Mapping[str, Any], checks: list[Any]) -> dict[str, Any
 
 def _notes(data_dir: Path, prefix: str) -> list[str]:
     """Return the distinct texts of the notes of one kind; delete the notes of dead processes."""
-    texts: set[str] = set()
-    paths: list[Path] = []
-    # A note is only a hint, so a process that is out of file descriptors may miss it.
-    with suppress(OSError):
-        paths += (data_dir / _FOLDER).glob(f"{prefix}*")
-
-    for path in paths:  # this loop appends the paths that it has to read again
-        with suppress(OSError), open(path, "rb") as file:
-            try:
-                lock(file.fileno(), is_shared=True)
-            except BlockingIOError:
-                texts.add(file.read().decode(errors="replace"))
-            else:
-                if os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                    path.unlink()
-                elif paths.count(path) < _MOST_READS:  # the writer has just replaced the note
-                    paths.append(path)
-
-    return sorted(texts)
+    try:
+        contents = {content for _, content in live_files(data_dir, prefix)}
+    except OSError:  # a process that is out of file descriptors may miss a note
+        return []
+    return sorted(content.decode(errors="replace") for content in contents)
