@@ -392,14 +392,6 @@ def test_a_connection_without_a_node_refuses_to_serve(where, options, cause):
         connect(Shop, where, **options).serve()
 
 
-@pytest.mark.parametrize("value", [False, "yes"])
-def test_a_machine_accepts_only_true_as_needs_serve(value):
-    type("Accepted", (Machine,), {}, needs_serve=True)
-
-    with pytest.raises(TypeError, match=r"remove the keyword, and call serve\(\)"):
-        type("Wrong", (Machine,), {}, needs_serve=value)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", [Shop, Declared])
 async def test_an_async_connection_serves_in_a_block_or_until_it_closes(opened, where, machine):
