@@ -5,11 +5,13 @@ from pathlib import Path
 
 import pytest
 from support.cli import cli
-from support.points import configure, keep_state_on_disk, points, total_after
+from support.points import configure, edit_plugin, keep_state_on_disk, points, total_after
+from support.polling import until_async
 from support.urls import url
 from support.wallets import crash
 
 from dengine_sm import ConfigError, NodeBuilder, connect
+from dengine_sm.node._internal import core_of
 
 __all__ = ["points", "url"]
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("points")]
@@ -72,6 +74,28 @@ async def test_an_option_is_added_host_by_host(url):
             await first.propose(b"order")
 
             assert await first.query_bytes(b"") == await second.query_bytes(b"") == b"3"
+
+
+async def test_the_option_of_a_new_version_counts_from_its_switch_on(url, monkeypatch):
+    first = 'snapshot_format = "points/1"'
+    second = 'snapshot_format = "points/2"; readable_formats = same_commands_as = ["points/1"]'
+    old, restarted = host("a", url), host("c", url)
+    await old.start()
+    edit_plugin(first, second)
+
+    async with host("b", url, note="new") as canary:
+        await canary.propose(b"order")
+        async with restarted:
+            assert await restarted.query_bytes(b"") == b"1"
+
+        monkeypatch.setattr("dengine_sm.node._switch._GRACE_S", 0)
+        await old.stop()
+        await until_async(lambda: core_of(canary).log.option_notes().standing.options)
+        await until_async(lambda: canary.status().snapshot)
+        await canary.propose(b"order")
+
+        with pytest.raises(ConfigError, match="replay that ran with the option note"):
+            await host("d", url).start()
 
 
 async def test_an_idle_start_without_the_option_does_not_unprotect_later_commands(url):
