@@ -10,6 +10,7 @@ from support.tallies import Tally
 from dengine_sm import DEngineError, NodeBuilder, NodeConfig, StateDivergenceError
 from dengine_sm.config import NodeSection
 from dengine_sm.log.shared import SharedLog
+from dengine_sm.node._versions.versions import Versions
 from dengine_sm.server._monitoring import Monitoring
 
 
@@ -98,7 +99,11 @@ async def test_an_outvoted_node_does_not_replace_its_state_by_the_others(compare
 
 @pytest.mark.slow
 @pytest.mark.parametrize("formats", [("tally/1", "tally/2"), ("kv/3", "kv/4")])
-async def test_snapshots_of_different_formats_are_not_compared(compared, formats, caplog):
+async def test_snapshots_of_different_formats_are_not_compared(
+    compared, formats, caplog, monkeypatch
+):
+    # Hosts of 0.15.0 take snapshots of their own version, whatever version the log has.
+    monkeypatch.setattr(Versions, "current", property(lambda versions: versions.own))
     nodes, _ = await compared(1, 2, formats=formats)
 
     assert "divergence" not in await nodes[0].describe_log()

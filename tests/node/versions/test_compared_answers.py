@@ -45,7 +45,7 @@ async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
 
 
 @pytest.mark.slow
-async def test_a_command_that_is_sent_one_deploy_early_stops_the_hosts(hosts):
+async def test_a_command_that_is_sent_before_the_switch_stops_only_the_new_host(hosts):
     old, new = await hosts.start("old"), await hosts.start("new", WithReset)
     await new.propose(b"100")
     await exchange(old, new)
@@ -54,7 +54,9 @@ async def test_a_command_that_is_sent_one_deploy_early_stops_the_hosts(hosts):
     await new.propose(b"refuse")
     await exchange(old, new)
 
-    await stopped_by_a_tie(old, new)
+    with pytest.raises(StateDivergenceError, match="awaits its switch"):
+        await new.wait_stopped()
+    assert (await old.propose(b"2")).value == b"100"
 
 
 @pytest.mark.slow

@@ -210,6 +210,26 @@ async def test_the_backup_gets_the_snapshot_of_the_version_entry(tmp_path, caplo
     assert "replayed" not in caplog.text
 
 
+@both
+async def test_a_directory_with_a_backup_switches_at_the_takeover(tmp_path, survives, caplog):
+    (target := tmp_path / "backup").mkdir()
+    backup = BackupSection(target=str(target))
+    second = wallet(2, survives, same_commands_as=["wallet/1"], accepts=by_format)
+    async with node_of(wallet(1, survives), tmp_path / "data", backup=backup) as node:
+        await node.propose(b"5000")
+        await crash(node)
+
+    async with node_of(second, tmp_path / "data", backup=backup) as node:
+        assert node.status().snapshot.format == "wallet/2"
+        await node.propose_many([b"7", b"6000"])
+
+    await printed("restore", target, "--target", tmp_path / "restored")
+    assert await run(second, tmp_path / "restored") == await run(second, tmp_path / "data") == ROWS
+    assert "replayed" not in caplog.text
+    with pytest.raises(UpgradeRequiredError):
+        await run(wallet(1, survives), tmp_path / "data")
+
+
 async def test_a_log_that_knows_only_bytes_carries_versions(tmp_path):
     class Plain(FileLog):
         carries_envelopes = False
