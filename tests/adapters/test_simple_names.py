@@ -16,6 +16,7 @@ from typing import Any
 import attrs
 import pytest
 from support.polling import until_async
+from support.wallets import Wallet, node_of
 from typing_extensions import override
 
 from dengine_sm import (
@@ -252,6 +253,30 @@ def test_a_method_of_the_contract_is_refused_with_super(tmp_path, decorate):
     start, stop = refused.value.findings
     assert start.startswith("start: uses super()") and "move its code into __init__" in start
     assert stop.startswith("stop: uses super()") and "move its code into close" in stop
+
+
+async def test_the_ways_that_a_refusal_names_work(tmp_path):
+    called = []
+
+    class Moved(Notes):
+        def __init__(self):
+            super().__init__()
+            called.append("start")
+
+        def close(self):
+            super().close()
+            called.append("stop")
+
+    class Whole(Wallet):
+        def users(self):
+            called.append("users")
+
+    await live_through(Moved, tmp_path / "moved", b"a")
+    async with node_of(Whole, tmp_path / "whole") as node:
+        node.users()
+
+    assert called.count("start") == called.count("stop") > 0
+    assert "users" in called
 
 
 async def test_the_listed_methods_may_be_marked_and_use_super(tmp_path):
