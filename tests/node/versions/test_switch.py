@@ -16,6 +16,7 @@ from dengine_sm import (
     Survives,
     UpgradeRequiredError,
 )
+from dengine_sm.config import SnapshotSection
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.log._envelopes import Envelope
 from dengine_sm.log._records import Activity, Duty
@@ -176,6 +177,21 @@ async def test_a_forgotten_old_host_holds_the_switch_up_and_takes_the_snapshots(
 
     await new.stop()
     await until_async(lambda: core_of(old).upgrade.switch.waited_s == 0)
+
+
+@pytest.mark.parametrize("is_reproducible", [False, True])
+async def test_the_log_is_trimmed_while_the_switch_waits(start, is_reproducible):
+    members = {"has_reproducible_snapshots": is_reproducible}
+    snapshot = SnapshotSection(min_log_bytes=1)
+    old = await start("old", wallet(1, **members), snapshot=snapshot)
+    new = await start("new", second_wallet(**members), snapshot=snapshot)
+
+    while old.status().first_index == 1:
+        await new.propose_many([b"5000"] * 50)
+        await asyncio.sleep(1)
+
+    assert await rows(await start("later", second_wallet(**members))) == await rows(old)
+    assert (await published(new), new.status().snapshot) == ("wallet/1", None)
 
 
 @pytest.mark.slow
