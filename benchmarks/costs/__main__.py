@@ -14,65 +14,72 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks import costs
-from benchmarks.costs import chunks, key_value, machine, starts, watches
+from benchmarks.costs import chunks, key_value, limits, machine, starts, watches
 from benchmarks.costs.bench import Bench, Row
 from benchmarks.measure import command_line, in_turns, report
 
-ROWS = [*starts.rows(), *machine.rows(), *key_value.rows(), *watches.rows(), *chunks.rows()]
+ROWS = [
+    *starts.rows(),
+    *machine.rows(),
+    *key_value.rows(),
+    *watches.rows(),
+    *chunks.rows(),
+    *limits.rows(),
+]
 
 _SIZES = (2_000, 20_000)
 _TURNS = 3
 
 
-class Times(NamedTuple):
-    """The CPU time of each side of a row, on one size."""
+class Costs(NamedTuple):
+    """The cost of each side of a row, on one size."""
 
     size: int | None
-    cpu_s: float
-    peer_cpu_s: float
-    old_cpu_s: float | None = None
+    cost: float
+    peer_cost: float
+    old_cost: float | None = None
 
     @property
     def ratio(self) -> float:
-        return self.cpu_s / self.peer_cpu_s
+        return self.cost / self.peer_cost
 
     @property
     def share_of_old(self) -> float | None:
-        return None if self.old_cpu_s is None else self.cpu_s / self.old_cpu_s
+        return None if self.old_cost is None else self.cost / self.old_cost
 
 
-def _measure(row: Row, ours: Bench, old: Bench | None, size: int | None, turns: int) -> Times:
+def _measure(row: Row, ours: Bench, old: Bench | None, size: int | None, turns: int) -> Costs:
     sides = [(ours, row.ours), (ours, row.theirs)]
     if old is not None:
         sides.append((old, row.ours))
 
     programs = [partial(bench.measure, measure, size or 0) for bench, measure in sides]
-    return Times(size, *map(min, in_turns(programs, turns)))
+    return Costs(size, *map(min, in_turns(programs, turns)))
 
 
-def _print_json(row: Row, measured: Sequence[Times]) -> None:
-    for times in measured:
+def _print_json(row: Row, measured: Sequence[Costs]) -> None:
+    for sides in measured:
         ratios = {
-            "ratio": times.ratio,
-            "growth": times.cpu_s / measured[0].cpu_s,
-            "share_of_old": times.share_of_old,
+            "ratio": sides.ratio,
+            "growth": sides.cost / measured[0].cost,
+            "share_of_old": sides.share_of_old,
         }
-        record = {"row": row.name, "peer": row.peer, **times._asdict(), **ratios}
+        record = {"row": row.name, "peer": row.peer, "unit": row.unit, **sides._asdict(), **ratios}
         print(json.dumps(record), flush=True)
 
 
-def _print_text(row: Row, measured: Sequence[Times]) -> None:
+def _print_text(row: Row, measured: Sequence[Costs]) -> None:
     cells = {}
     if row.has_size:
-        cells["Sizes"] = "; ".join(f"{times.size:,}" for times in measured)
-    cells["CPU time"] = "; ".join(f"{times.cpu_s:.3g} s" for times in measured)
+        cells["Sizes"] = "; ".join(f"{sides.size:,}" for sides in measured)
+    cells["Cost"] = "; ".join(f"{sides.cost:.3g} {row.unit}" for sides in measured)
     if len(measured) > 1:
-        cells["Growth"] = f"{measured[-1].cpu_s / measured[0].cpu_s:.1f}"
+        cells["Growth"] = f"{measured[-1].cost / measured[0].cost:.1f}"
 
     cells["Compared with"] = row.peer
-    cells["Ratio"] = "; ".join(f"{times.ratio:.1f}" for times in measured)
-    if measured[0].old_cpu_s is not None:
-        cells["Share of the old"] = "; ".join(f"{times.share_of_old:.2f}" for times in measured)
+    cells["Ratio"] = "; ".join(f"{sides.ratio:.1f}" for sides in measured)
+    if measured[0].old_cost is not None:
+        cells["Share of the old"] = "; ".join(f"{sides.share_of_old:.2f}" for sides in measured)
 
     report("costs", row.name, cells)
 

@@ -19,7 +19,7 @@ BACKENDS = installed_backends()
 TIMEOUT = ("--timeout", "3600")
 
 Measure: TypeAlias = Callable[["Bench", int], float]
-"""Does one side's work once on an input of a given size, and returns its CPU time in seconds."""
+"""Does one side's work once on an input of a given size, and returns its cost in the row's unit."""
 
 
 class Row(NamedTuple):
@@ -33,6 +33,8 @@ class Row(NamedTuple):
     largest_size: int | None = None
     needs: Sequence[str] = ()
     """The programs without which the row is skipped."""
+    unit: str = "s"
+    """The unit of both sides' costs, which are CPU times unless it says otherwise."""
 
     def sizes_for(self, asked: Sequence[int]) -> Sequence[int | None]:
         """Return the sizes to measure; None stands for a job without an input."""
@@ -68,10 +70,10 @@ class Bench:
         }
 
     def measure(self, measure: Measure, size: int) -> float:
-        """Return the CPU time of one turn, which is repeated if Python had to compile a module."""
+        """Return the cost of one turn, which is repeated if Python had to compile a module."""
         compiled = self._count_compiled()
-        cpu_s = self._take_turn(measure, size)
-        return cpu_s if self._count_compiled() == compiled else self._take_turn(measure, size)
+        cost = self._take_turn(measure, size)
+        return cost if self._count_compiled() == compiled else self._take_turn(measure, size)
 
     def _take_turn(self, measure: Measure, size: int) -> float:
         shutil.rmtree(self._scratch, ignore_errors=True)
@@ -121,7 +123,7 @@ class Bench:
         return self.run(*self.program(name, *arguments))
 
     def ask_program(self, name: str, *arguments: object) -> float:
-        """Run one of the `PROGRAMS` that times only a part of its work, and return that time."""
+        """Run one of the `PROGRAMS` that measures itself, and return the figure that it prints."""
         with tempfile.TemporaryFile("w+") as output:
             self.run(*self.program(name, *arguments), output=output.fileno())
             output.seek(0)

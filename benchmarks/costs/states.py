@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import shutil
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -99,6 +100,14 @@ def keys(bench: Bench, size: int, backend: str = "file") -> Path:
             server.put_all(pairs(size))
 
     return bench.state(f"keys-{backend}-{size}", generate)
+
+
+def keys_with_snapshot(bench: Bench, size: int, backend: str) -> Path:
+    def generate(path: Path) -> None:
+        shutil.copytree(keys(bench, size, backend), path)
+        bench.run(bench.cli, "snapshot", "--target", path)
+
+    return bench.state(f"keys-snapshot-{backend}-{size}", generate)
 
 
 def keys_in_sqlite(bench: Bench, size: int) -> Path:

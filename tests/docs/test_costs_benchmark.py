@@ -49,9 +49,15 @@ def test_a_selected_row_shows_its_growth_and_its_ratio_on_each_size(costs, run):
     printed = run(rows, "--only", "s*", "--sizes", "10", "100")
 
     assert printed.out == (
-        "[costs] sum | Sizes: 5; 50 | CPU time: 5 s; 50 s | Growth: 10.0 | "
+        "[costs] sum | Sizes: 5; 50 | Cost: 5 s; 50 s | Growth: 10.0 | "
         "Compared with: a peer | Ratio: 4.0; 4.0\n"
     )
+
+
+def test_a_row_shows_its_own_unit(costs, run):
+    printed = run([row_of(costs, "memory", unit="MiB")], "--sizes", "8")
+
+    assert "Cost: 8 MiB" in printed.out
 
 
 def test_an_old_python_does_the_same_job(costs, run):
@@ -63,10 +69,11 @@ def test_an_old_python_does_the_same_job(costs, run):
     assert json.loads(printed.out) == {
         "row": "sum",
         "peer": "a peer",
+        "unit": "s",
         "size": 4,
-        "cpu_s": 2,
-        "peer_cpu_s": 1,
-        "old_cpu_s": 8,
+        "cost": 2,
+        "peer_cost": 1,
+        "old_cost": 8,
         "ratio": 2,
         "growth": 1,
         "share_of_old": 0.25,
@@ -107,4 +114,4 @@ def test_a_real_row_runs_beside_its_peer():
     printed = json.loads(subprocess.check_output([*program, *words], cwd=ROOT))
 
     assert (printed["row"], printed["size"]) == ("one chunk, file", 10)
-    assert printed["ratio"] == printed["cpu_s"] / printed["peer_cpu_s"]
+    assert printed["ratio"] == printed["cost"] / printed["peer_cost"]
