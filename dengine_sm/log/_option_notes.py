@@ -5,7 +5,8 @@ a replay knows each command's options, wherever it begins and whichever hosts ru
 
 The *standing note* is a `state` record with the options that the services have had. Hosts repeat it
 after each snapshot mark. It goes with the data into a backup or a directory, also if no command is
-retained, and it stands in for the names of a record that has none, as those of 0.14.0.
+retained. It also stands in for the names of a record without a trailer, which is how 0.14.0 and
+earlier releases have stored commands.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ def checksum_to_tell(metadata: SnapshotMetadata, reproducible_format: str | None
     It is empty if equal states may give different checksums in this format (SNAP-3).
     """
     # For the newest version of a built-in format, the format's name is not added, because nodes of
-    # 0.14.0 append and compare such checksums without it.
+    # 0.15.0 append and compare such checksums without it.
     if (format := metadata.format) == newest_built_in(format):
         return metadata.checksum
     if format == reproducible_format or is_built_in(format):

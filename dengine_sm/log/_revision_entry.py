@@ -10,8 +10,8 @@ ends the watches of the lost store. The keys keep their own revisions.
 
 The entry has a term of its own, and counts only as the first entry of a term. Anywhere else, the
 same bytes are a malformed command. It never enters a shared log, which is seeded with the state
-after it. Releases up to 0.14.0 would reject the entry and go on with other revisions. So a log
-file, a backup's range and a sent block that hold it each have a format at which they stop.
+after it. A log file, a backup's range and a sent block that hold the entry each have a format of
+their own, so that a reader which does not know the entry stops, instead of rejecting it.
 """
 
 from __future__ import annotations
