@@ -74,10 +74,6 @@ DEFINITIONS = {
 class App(Rules, SimpleStateMachine):
     pass
 """,
-    "with keywords": """
-class App(Rules, SimpleStateMachine, strict=True):
-    needs_serve = True
-""",
     "twenty methods": """
 class App(Rules, BaseStateMachine):
     __init__, handle_query = BaseStateMachine.__init__, Rules.query
@@ -182,7 +178,7 @@ def released(tmp_path_factory):
     "programs", usually(["directory", *LOGS], "directory", "postgres", "peers"), indirect=True
 )
 def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(programs, released):  # noqa: F811
-    source = app(1, "with keywords")
+    source = app(1, "four methods")
     hosts = {name: Host(programs, name, source, "app/1", released).wait_for() for name in "ab"}
 
     for python in [sys.executable], released:

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 from mirror.destinations import Destination, serving
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import RELEASE_0_14, unpacked
 from support.cli import cli
 from support.migrations import served, shop
 
@@ -228,37 +228,29 @@ def test_the_earlier_format_is_never_shown_as_following(lite, data, monkeypatch)
 
 
 @pytest.mark.slow
-def test_a_copy_of_0_14_is_copied_again_and_0_14_then_refuses_it(data, tmp_path):
-    def mirror_of_0_14():
-        return release.run("-m", "dengine_sm.cli", *copy.words, "--target", data, "--once")
-
-    release = unpacked(tmp_path, LAST_RELEASE)
+def test_a_copy_of_0_14_is_copied_again(data, tmp_path):
+    release = unpacked(tmp_path, RELEASE_0_14)
     code = shop("prices: Table[int, Decimal]", HEAD)
     served(code, data, f"{PRICES}; self.prices[3] = Decimal('99.250')")
     with closing(Destination(tmp_path / "copy.sqlite")) as copy:
-        mirror_of_0_14().check_returncode()
+        words = *copy.words, "--target", data, "--once"
+        release.run("-m", "dengine_sm.cli", *words).check_returncode()
         copy.sql(
             "CREATE UNIQUE INDEX mine ON prices (value)",
             "CREATE VIEW dearest AS SELECT key FROM prices ORDER BY value DESC LIMIT 1",
             "CREATE TABLE own AS SELECT 7",
         )
 
-        # As numbers, two prices are equal. The copy stays as it is, so 0.14.0 can take it back.
+        # As numbers, two prices are equal, so the copy stays as it is.
         assert "mine" in copy.once(data, code=3)
         assert copy.sql("SELECT format, status FROM _mirror") == [("mirror/1", "copying")]
         served(code, data, "del self.prices[3]")
-        mirror_of_0_14().check_returncode()
-        assert copy.sql("SELECT value FROM prices ORDER BY key") == [("99.25",), ("1007.50",)]
 
         copy.once(data)
 
         assert copy.sql("SELECT format, status FROM _mirror") == [("mirror/3", "following")]
         assert copy.objects() == {"prices", "mine", "dearest", "own"}
         assert copy.sql("SELECT * FROM dearest, own") == [(2, 7)]
-
-        served(code, data, "self.prices.clear()")
-        assert "expected the format mirror/1, observed ['mirror/3']" in mirror_of_0_14().stderr
-        assert copy.sql("SELECT count(*) FROM prices") == [(2,)]
 
 
 def test_a_view_on_a_removed_name_within_the_exact_json_warns(lite, data):

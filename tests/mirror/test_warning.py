@@ -4,7 +4,7 @@ import re
 
 import pytest
 from mirror.destinations import serving
-from releases.processes import unpacked
+from releases.processes import LAST_RELEASE, unpacked
 from support.applications import program
 from support.migrations import NEW, OLD, edited, served, shop
 
@@ -193,7 +193,7 @@ def test_a_reader_delays_only_the_new_column(postgres, data, old):
 
 
 @pytest.mark.slow
-def test_a_copy_of_0_10_is_resumed_in_turns_with_0_14(postgres, data, tmp_path_factory):
+def test_a_copy_of_0_10_is_resumed_in_turns_with_the_last_release(postgres, data, tmp_path_factory):
     def mirror_of(commit):
         words = *copy.words, "--target", data, "--once"
         unpacked(scratch, commit).run("-m", "dengine_sm.cli", *words).check_returncode()
@@ -205,7 +205,7 @@ def test_a_copy_of_0_10_is_resumed_in_turns_with_0_14(postgres, data, tmp_path_f
     mirror_of("d7f0e3a")
     copy.sql("UPDATE notes SET value = 'not copied again' WHERE key = 1")
 
-    for text, run in [("c", lambda: copy.once(data)), ("d", lambda: mirror_of("63ffb0d"))] * 2:
+    for text, run in [("c", lambda: copy.once(data)), ("d", lambda: mirror_of(LAST_RELEASE))] * 2:
         served(code, data, f"self.notes[2] = {text!r}")
         run()
 

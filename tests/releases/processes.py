@@ -24,26 +24,27 @@ from dengine_sm import __version__
 from dengine_sm.config import NodeConfig, config_to_toml
 
 SECOND_PREVIEW = "6286cdb"
-LAST_RELEASE = "63ffb0d"
-"""0.14.0, whose processes most tests of mixed releases run beside those of this tree."""
-RELEASE_0_15 = "8cc1c82"
+RELEASE_0_14 = "63ffb0d"
+"""This release only writes data for tests of stored formats, and runs beside no other."""
+LAST_RELEASE = "8cc1c82"
+"""0.15.0, whose processes the tests of mixed releases run beside those of this tree."""
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120
-_NEW_KEYS = ("storage = ", "quota_bytes = ", "run_tasks = ")
-_UNRELEASED_KEYS = ("accept_replay_until = ", "allowed_hosts = ", "forget_options = ")
-
-
-def toml_for_last_release(config: NodeConfig) -> str:
-    """Return a configuration without the settings that the last release does not know."""
-    lines = config_to_toml(config).splitlines(keepends=True)
-    return "".join(line for line in lines if not line.startswith(_UNRELEASED_KEYS))
+_NEW_KEYS = (
+    "storage = ",
+    "quota_bytes = ",
+    "run_tasks = ",
+    "accept_replay_until = ",
+    "allowed_hosts = ",
+    "forget_options = ",
+)
 
 
 def _toml_for_any_release(config: NodeConfig) -> str:
     """Return a configuration without the settings that came later."""
     later = r'(?m)^(max_range_bytes = .*|url = ""|create = true)\n'
-    return re.sub(later, "", toml_for_last_release(config).partition("[history]")[0])
+    return re.sub(later, "", config_to_toml(config).partition("[history]")[0])
 
 
 @cache

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from releases.processes import RELEASE_0_15, unpacked
+from releases.processes import LAST_RELEASE, unpacked
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import BackupSection, HistorySection, NodeSection
@@ -32,7 +32,7 @@ async def test_a_file_and_a_continuous_backup_are_restored(tmp_path, monkeypatch
     [part] = Path("backup/parts").glob("*/*/*")
     assert b"dengine-sm log" in part.read_bytes()
 
-    finished = unpacked(tmp_path, RELEASE_0_15).run("-c", RESTORES)
+    finished = unpacked(tmp_path, LAST_RELEASE).run("-c", RESTORES)
 
     assert finished.returncode == 0, finished.stderr
     for data_dir in "of-file", "of-backup":

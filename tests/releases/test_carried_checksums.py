@@ -1,4 +1,4 @@
-"""The last release ignores the checksums and the options' names in a continuous backup."""
+"""The last release restores a continuous backup that has checksums and the options' names."""
 
 from pathlib import Path
 

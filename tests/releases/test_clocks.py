@@ -120,7 +120,7 @@ def test_a_wrong_clock_beside_an_old_host_ends_no_hold(url, start):
     assert old.ask(3)[0] == [1, 2, 3]
 
 
-def test_downtime_counts_for_new_keys_and_both_releases_keep_equal_snapshots(tmp_path, start):
+def test_downtime_counts_for_keys_and_both_releases_keep_equal_snapshots(tmp_path, start):
     with run_etcd(tmp_path / "etcd") as address:
         url = f"etcd://{address}/keys"
         old = start("keys", url, is_old=True)
@@ -133,10 +133,10 @@ def test_downtime_counts_for_new_keys_and_both_releases_keep_equal_snapshots(tmp
 
         # etcd has no clock, so this is a day of downtime.
         new = start("keys", url, skew_s=DAY_S)
-        assert new.ask("look")[0] == ["long", "old"]
+        assert new.ask("look")[0] == ["long"]
 
         old = start("keys", url, is_old=True, skew_s=DAY_S)
         old.ask("look")
         keys, snapshot = old.ask("snapshot")
-        assert keys == ["long", "old"]
+        assert keys == ["long"]
         until(lambda: new.ask("look") == [keys, snapshot])

@@ -106,7 +106,7 @@ def mail(number: int) -> None:
     with open(os.environ["ROOT"] + "/mailed", "a") as file:
         print(number, file=file)
 
-class App(Machine{keywords}):
+class App(Machine):
     added: list[int]
     reminded: list[int]
 
@@ -136,9 +136,7 @@ CUSTOM_APP = """
 import json
 from dengine_sm import SimpleStateMachine
 
-class App(SimpleStateMachine{keywords}):
-    {attribute}
-
+class App(SimpleStateMachine):
     def __init__(self):
         self.added = []
 
@@ -158,32 +156,20 @@ class App(SimpleStateMachine{keywords}):
 def add(db, number):
     return json.loads(db.execute(b"%d" % number))
 """
-WITHOUT_KEYWORDS = {
-    "typed": TYPED_APP.format(keywords=""),
-    "custom": CUSTOM_APP.format(keywords="", attribute=""),
-}
-WITH_KEYWORDS = {
-    "typed": TYPED_APP.format(keywords=", strict=True, needs_serve=True"),
-    "custom": CUSTOM_APP.format(keywords=", strict=True", attribute="needs_serve = True"),
-}
+APPS = {"typed": TYPED_APP, "custom": CUSTOM_APP}
 
 
-@pytest.mark.parametrize("has_keywords", [True, False], ids=["keywords", "plain"])
 @pytest.mark.parametrize("kind", ["typed", "custom"])
 @pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
 def test_an_old_worker_runs_beside_a_new_one_and_takes_over_again(
     programs,  # noqa: F811
     kind,
-    has_keywords,
     tmp_path,
 ):
     def start_old():
-        """Without the keywords, a worker of the last release does not call `serve()`."""
-        source = (WITH_KEYWORDS if has_keywords else WITHOUT_KEYWORDS)[kind]
         python = unpacked(tmp_path, LAST_RELEASE).python
-        worker = programs.start("service", source, host="old", python=python)
-        if has_keywords:
-            assert worker("bool(db.serve())") is True
+        worker = programs.start("service", APPS[kind], host="old", python=python)
+        assert worker("bool(db.serve())") is True
         return worker
 
     def add_through(*workers):
@@ -197,7 +183,7 @@ def test_an_old_worker_runs_beside_a_new_one_and_takes_over_again(
     numbers = count()
     add_through(old := start_old())
 
-    new = programs.start("service", WITHOUT_KEYWORDS[kind], host="new")
+    new = programs.start("service", APPS[kind], host="new")
     assert new("bool(db.serve())") is True
     add_through(new, old, new, old)
     old.stop()

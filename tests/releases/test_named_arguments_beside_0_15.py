@@ -1,7 +1,7 @@
 """Release 0.15.0 neither sends nor reads the names of a call's arguments."""
 
 import pytest
-from releases.processes import RELEASE_0_15, unpacked
+from releases.processes import LAST_RELEASE, unpacked
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
 
@@ -59,7 +59,7 @@ def serving(worker):
 @pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
 def test_no_call_is_refused_whichever_release_runs_the_node(programs, first, tmp_path):  # noqa: F811
     def start(name, host):
-        python = {"python": unpacked(tmp_path, RELEASE_0_15).python} if name == "old" else {}
+        python = {"python": unpacked(tmp_path, LAST_RELEASE).python} if name == "old" else {}
         return programs.start("service", SAME, "local_queries=False", host=host, **python)
 
     second = "new" if first == "old" else "old"
@@ -79,7 +79,7 @@ def test_no_call_is_refused_whichever_release_runs_the_node(programs, first, tmp
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
 def test_a_key_of_0_15_finds_its_result_after_the_parameters_were_reordered(programs, tmp_path):  # noqa: F811
-    old = serving(programs.start("service", SAME, python=unpacked(tmp_path, RELEASE_0_15).python))
+    old = serving(programs.start("service", SAME, python=unpacked(tmp_path, LAST_RELEASE).python))
     assert old("transfer(db, 'key')") == receipt(1)
     old.stop()
 

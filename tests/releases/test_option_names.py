@@ -1,10 +1,9 @@
-"""The last release ignores the names of options in logs and backups, and its own note counts."""
+"""Commands that 0.14.0 has stored have no names of options, so a note stands in for them."""
 
 import secrets
 
 import pytest
-from releases.processes import LAST_RELEASE, unpacked
-from support.cli import cli
+from releases.processes import LAST_RELEASE, RELEASE_0_14, unpacked
 from support.points import configure, edit_plugin, points, total_after
 from support.postgres import postgres_dsn
 
@@ -32,7 +31,7 @@ REFUSED_REPLAY = "replay that ran with the option rate"
 @pytest.fixture
 def old(tmp_path, points):
     edit_plugin("from support.wallets import Wallet", "Wallet = object")
-    return unpacked(tmp_path, LAST_RELEASE)
+    return unpacked(tmp_path, RELEASE_0_14)
 
 
 @pytest.fixture
@@ -47,24 +46,13 @@ def total_after_an_order(release):
     return int(ended.stdout)
 
 
-def test_it_restores_a_backup_file_with_names(old):
-    total_after(configure(rate=10), 2)
-    cli("backup", "monday.tar", "--target", "node.toml")
-
-    restoring = old.run("-m", "dengine_sm.cli", "restore", "monday.tar", "--target", "restored/")
-
-    assert restoring.returncode == 0, restoring.stderr
-    assert total_after(configure("restored", rate=10)) == 20
-
-
-def test_it_replays_a_log_with_names_and_its_commands_count_by_the_standing_note(old, url):
-    total_after(configure("new", url=url, rate=10), 2, is_killed=True)
+def test_its_commands_in_a_log_with_names_count_by_the_standing_note(old, url, tmp_path):
+    later = unpacked(tmp_path, LAST_RELEASE)
+    configure("later", url=url, rate=10)
+    assert total_after_an_order(later) == 10
+    later.run("-m", "dengine_sm.cli", "snapshot", "--target", "node.toml").check_returncode()
     configure("old", url=url, rate=10)
-    assert total_after_an_order(old) == 30
-
-    assert total_after(configure("new", url=url, rate=10)) == 30  # the stop leaves a snapshot
-    configure("old", url=url, rate=10)
-    assert total_after_an_order(old) == 40
+    assert total_after_an_order(old) == 20
 
     with pytest.raises(ConfigError, match=REFUSED_REPLAY):
         total_after(configure("without-cache", url=url))

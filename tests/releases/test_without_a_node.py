@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from releases.data.d706cf8.ledger import Ledger, encode
-from releases.processes import unpacked
+from releases.processes import RELEASE_0_14, unpacked
 from support.cli import cli
 
 from dengine_sm import NodeBuilder, NodeConfig, Outcome
@@ -118,7 +118,7 @@ def run_on_0_14(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def run(program, *arguments):
-        ended = unpacked(tmp_path, "63ffb0d").run("-c", program, *arguments)
+        ended = unpacked(tmp_path, RELEASE_0_14).run("-c", program, *arguments)
         assert ended.returncode == 0, ended.stderr
 
     return run

@@ -13,19 +13,12 @@ from pathlib import Path
 from random import Random
 
 from dengine_sm import Machine, Rejected, Table, after_commit, command, query, table, task
+from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
+from dengine_sm._tools.history.replay import replay
+from dengine_sm._tools.history.source import InDirectory
 from dengine_sm.application import Application
 from dengine_sm.contract import LogId
-
-try:
-    from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
-    from dengine_sm._tools.history.replay import replay
-    from dengine_sm._tools.history.source import InDirectory
-    from dengine_sm.plugins._loader.source import snapshot_into
-except ModuleNotFoundError:  # release 0.14.0
-    from dengine_sm._base.loop_thread import run_in_new_loop
-    from dengine_sm._history.replay import replay
-    from dengine_sm._history.source import InDirectory
-    from dengine_sm._loader.source import snapshot_into
+from dengine_sm.plugins._loader.source import snapshot_into
 
 GROUPS = 7
 ACTIONS = {"put": 50, "add": 20, "pop": 8, "regroup": 8, "call": 4, "timer": 5, "task": 5}

@@ -8,7 +8,9 @@ from contextlib import contextmanager
 
 import attrs
 import pytest
-from releases.processes import LAST_RELEASE, Release, toml_for_last_release
+from releases.processes import LAST_RELEASE, Release
+
+from dengine_sm.config import config_to_toml
 
 ANN, BOB, CAT, DAN, EVE = ([f"{name}@", text] for name, text in zip("ebdac", "53412", strict=True))
 
@@ -26,7 +28,7 @@ class Process:
     def start(self, name, *edits, run_tasks=False):
         config, file = self._database.config(self._directory, name), self._directory / "node.toml"
         config = attrs.evolve(config, node=attrs.evolve(config.node, run_tasks=run_tasks))
-        file.write_text(toml_for_last_release(config))
+        file.write_text(config_to_toml(config))
         self.ask("start", name, str(file), edits)
 
     def restart(self, name, *edits, **options):
@@ -51,7 +53,7 @@ def running(release, database, directory):
 def old(database, tmp_path):
     release = Release.from_history(tmp_path / "release", LAST_RELEASE)
     with running(release, database, tmp_path) as process:
-        assert process.ask("version") == "0.14.0", "it has imported this tree"
+        assert process.ask("version") == "0.15.0", "it has imported this tree"
         yield process
 
 

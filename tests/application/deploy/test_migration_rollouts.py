@@ -9,15 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, aclosing, closing
 from functools import partial
 from itertools import count
-from subprocess import PIPE, Popen
 
 import pytest
 from application.cluster_releases import cluster as cluster
 from application.cluster_releases import state_of
 from conformance.stores import Unsynced
-from releases.processes import Release, unpacked
+from releases.processes import Release
 from support.cli import cli
-from support.logs import LOGS, LogServer, location
+from support.logs import LogServer, location
 from support.migrations import (
     ADD_BAD,
     ADDRESSES,
@@ -199,38 +198,6 @@ async def test_only_old_code_serves_after_a_late_bad_row(cluster, caplog):
     await again.stop()
     await until_async(lambda: state_of(ahead).is_deployed)
     assert await ahead.query(new.Shop.ask, ADDRESSES) == BOTH
-
-
-@pytest.mark.parametrize("log", usually(LOGS, "postgres"))
-async def test_calls_wait_for_a_host_of_0_14(tmp_path, host, log):
-    new = edited(NEW)
-    release = unpacked(tmp_path, "63ffb0d")
-    ask, noted = new.Shop.ask, f"RUNS.append(%r) or {ADDRESSES}"
-    with LogServer(log, tmp_path) as server, ExitStack() as stack:
-        words = [*release.python, "-c", f"{OLD}{SERVE}    sys.stdin.read()", server.url, FILL, "0"]
-        old = stack.enter_context(Popen(words, stdin=PIPE, stdout=PIPE))
-        assert old.stdout.readline()
-        async with host(new, server.url, connect_async, timeout_s=60) as db, db.serve():
-            blocking = stack.enter_context(connect(new.Shop, server.url, timeout_s=60))
-            with connect(new.Shop, server.url, readonly=True) as reader:
-                assert await asyncio.to_thread(reader.query, ask, ADDRESSES) == BOTH
-            async with connect_async(new.Shop, server.url, timeout_s=2) as hasty:
-                with pytest.raises(DeployPending):
-                    await hasty.query(ask, ADDRESSES)
-
-            async with aclosing(db.watch(ask, noted % "watch")) as watch:
-                calls = asyncio.gather(
-                    db.execute(new.Shop.do, noted % "command"),
-                    db.query(ask, noted % "async"),
-                    asyncio.to_thread(blocking.query, ask, noted % "blocking"),
-                    anext(watch),
-                )
-                await until_async(lambda: {"command", "async", "blocking", "watch"} <= {*new.RUNS})
-                old.stdin.close()
-                assert await calls == [None, BOTH, BOTH, BOTH]
-
-        without = release.run("-c", NEW.replace(SPLIT, "") + SERVE, server.url, "", ADDRESSES)
-        assert without.stdout.strip() == BOTH, without.stderr
 
 
 @pytest.mark.parametrize("is_cluster", [False, True])

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from releases.processes import unpacked
+from releases.processes import LAST_RELEASE, unpacked
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.cli import cli, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -441,19 +441,6 @@ def look_with(release, source, location, *calls):
 
 
 @pytest.mark.slow
-def test_release_0_14_runs_a_crashed_timer_only_after_a_retry(tmp_path):
-    release, data = unpacked(tmp_path, "63ffb0d"), tmp_path / "data"
-    crash_shipping(data)
-    assert look_with(release, shop_source(), data) == []
-
-    cli("timers", "retry", 1, "--target", data)
-
-    assert look_with(release, shop_source(), data) == ["(Order(item='chair'), 2)"]
-    assert cli_json("timers", "list", "--target", data) == []
-    assert len(look(shop(), data)) == 1
-
-
-@pytest.mark.slow
 def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
     release, data = unpacked(tmp_path, "117e0d6"), tmp_path / "data"
     look_with(release, shop_source("1 / 0"), data, "plan", "plan")
@@ -471,10 +458,10 @@ def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_retry_on_a_shared_log_needs_no_code_and_may_run_on_0_14(tmp_path, request, monkeypatch):
+def test_a_retry_on_a_shared_log_needs_no_code_or_new_release(tmp_path, request, monkeypatch):
     dsn = request.getfixturevalue("postgres_dsn")
     url = f"{dsn}{'&' if '?' in dsn else '?'}schema=s{uuid.uuid4().hex}"
-    release = unpacked(tmp_path, "63ffb0d")
+    release = unpacked(tmp_path, LAST_RELEASE)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
     crash_shipping(url)
     with connect(broken := shop("1 / 0"), url).serve() as app:

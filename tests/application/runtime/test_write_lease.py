@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import re
 import subprocess
@@ -14,7 +13,7 @@ from uuid import uuid4
 
 import pytest
 from releases.data.game import Game, attempts
-from releases.processes import Release, unpacked
+from releases.processes import LAST_RELEASE, Release, unpacked
 from support.applications import application_of
 from support.polling import until, until_async
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -29,27 +28,7 @@ from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log.shared import SharedLog
 
-RELEASE_0_14_0 = "63ffb0d"
 LONG_S = 1.5 * write_lease.SILENT_S
-REPLAY = """
-import json, sys
-from dengine_sm.application._runtime import effects
-from dengine_sm.contract import Entry
-from dengine_sm.storage._rows import STATE
-
-class Rows(dict):
-    def scan(self, start, stop):
-        return iter(sorted(self.items()))
-
-    def write(self, changes):
-        for key, row in changes.items():
-            self.pop(key, None) if row is None else self.update({key: row})
-
-rows = Rows({STATE: effects.Progress(switched_at=1).pack()})
-for index, data in enumerate(json.loads(sys.argv[1]), 2):
-    list(effects.commits(rows, rows.write, [Entry(index, 1, 0, 0, bytes.fromhex(data))]))
-    print(sorted(rows.items()))
-"""
 
 pytestmark = pytest.mark.slow
 
@@ -129,25 +108,6 @@ def test_a_reservation_holds_only_for_the_turn_of_its_node():
     assert observed == [2.5, 0, 0]
 
 
-def test_release_0_14_0_applies_reservations_alike(tmp_path):
-    def effect(node, base, id):
-        return next(effects.Effect(base, id, {b"key": id}, b"").entries(node))
-
-    entries = [
-        *(effect("a", b"", b"1"), effects.reservation_entry("a", b"1", 4)),
-        *(effects.reservation_entry("b", b"1", 4), effect("a", b"1", b"2")),
-        *(effects.wait_entry("a"), effects.reservation_entry("b", b"2", 9)),
-        *(effects.end_entry(4), effect("a", b"2", b"3"), effects.reservation_entry("b", b"2", 9)),
-    ]
-    old, new = (
-        release.run("-c", REPLAY, json.dumps([one.hex() for one in entries]))
-        for release in (unpacked(tmp_path, RELEASE_0_14_0), Release())
-    )
-
-    assert (old.stderr, old.stdout.count("\n"), old.stdout.count("reserved")) == ("", 9, 6)
-    assert old.stdout == new.stdout
-
-
 @pytest.fixture
 def ranks_stall():
     """Let `rank` stall all threads even without a GIL, as it does once a garbage collection is due.
@@ -192,9 +152,9 @@ def beside(postgres_dsn, ranks_stall, tmp_path, monkeypatch):  # noqa: F811 - a 
     return beside
 
 
-@pytest.mark.parametrize("is_0_14", usually([False, True], False))
-def test_a_command_and_a_timer_that_hold_the_gil_commit(beside, tmp_path, is_0_14):
-    with beside(unpacked(tmp_path, RELEASE_0_14_0) if is_0_14 else Release()) as game:
+@pytest.mark.parametrize("is_old", usually([False, True], False))
+def test_a_command_and_a_timer_that_hold_the_gil_commit(beside, tmp_path, is_old):
+    with beside(unpacked(tmp_path, LAST_RELEASE) if is_old else Release()) as game:
         game.execute(Game.rank, LONG_S)
         assert len(attempts) <= 3
 

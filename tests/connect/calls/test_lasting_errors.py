@@ -114,7 +114,6 @@ from dengine_sm import ClientError, CommitLogError, SimpleStateMachine, connect
 from dengine_sm.node._internal import core_of
 
 class Echo(SimpleStateMachine):
-    needs_serve = True  # for the process of 0.14.0
     def apply(self, command): return command
     def query(self, query): return query
     def save(self, path): path.touch()

@@ -107,20 +107,16 @@ def test_jobs_run_only_where_serve_was_called(programs, options):  # noqa: F811
     assert {price for one in jobs(programs) for price in one[2:]} == {"49"}
 
 
-@pytest.mark.parametrize("old_role", ["", "host=True", "serve()"])
 @pytest.mark.parametrize("programs", usually(["directory", "postgres"], "directory"), indirect=True)
-def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory, old_role):  # noqa: F811
+def test_a_rolling_upgrade_from_the_last_release_and_back(programs, tmp_path_factory):  # noqa: F811
     def start_old():
-        options = "host=True" if old_role == "host=True" else ""
-        old = programs.start("old", source, options, python=python)
-        assert old(SERVE if old_role == "serve()" else "db.open()") is None
+        old = programs.start("old", DEPLOYED, python=python)
+        assert old(SERVE) is None
         return old
 
     python = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
-    keywords = "(Machine, strict=True, needs_serve=True)" if old_role == "serve()" else "(Machine)"
-    source = DEPLOYED.replace("(Machine)", keywords)
     old = start_old()
-    new, client = programs.start("new", source), programs.start("client", source)
+    new, client = programs.start("new", DEPLOYED), programs.start("client", DEPLOYED)
     assert client(COUNT) == 0
 
     assert new(SERVE) is None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from releases.processes import LAST_RELEASE, Release
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs as programs
@@ -138,22 +137,3 @@ def test_only_undeployed_code_is_refused(programs):
     stopped = edited("db.execute_many(App.quote, [()] * 5000, return_exceptions=True)")
     assert "was not read; outcomes[0] is CodeNotDeployed: App.quote runs in a process" in stopped
     assert (edited(QUOTES), equal(QUOTE)) == (1, 49)
-
-
-@usually_on("directory", "postgres")
-def test_an_edited_reader_of_the_last_release_leaves_jobs_to_the_service(
-    programs, tmp_path_factory
-):
-    python = Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
-    service = programs.start("service", PERIODIC)
-    assert (service(SERVE), service(QUOTE)) == (None, 49)
-    service.stop()
-
-    notebook = programs.start("notebook", PERIODIC.replace("49", "1"), python=python)
-    assert notebook(QUOTES) == 1
-    until(lambda: "timers and tasks wait for the service" in notebook.log())
-
-    before = len(invoices(programs))
-    assert programs.start("service", PERIODIC)(SERVE) is None
-    until(lambda: len(invoices(programs)) > before + 2)
-    assert {*invoices(programs)} == {(49, 49)}

@@ -48,8 +48,8 @@ async def until_published(node, after):
         await asyncio.sleep(0.1)
 
 
-def as_last_release(node):
-    """Make a host ignore all votes and differences, as a host of 0.14.0 does."""
+def without_votes(node):
+    """Make a host ignore all votes and differences, so that the others wait for it in vain."""
     exchange = core_of(node).manager.exchange
     exchange._follower.decoder.on_vote = lambda vote: None
     note = exchange._note
@@ -149,7 +149,7 @@ async def test_under_load_an_outvoted_host_saves_no_state_after_the_majority(hos
             await asyncio.sleep(0.3)
 
     right = [await hosts.start(name, wallet(1, survives)) for name in "ab"]
-    silent = as_last_release(await hosts.start("silent", wallet(1, survives)))
+    silent = without_votes(await hosts.start("silent", wallet(1, survives)))
     wrong = await hosts.start("c", edited(survives))
     decide_late(wrong)
     await right[0].propose(b"5000")
@@ -200,25 +200,9 @@ async def test_a_snapshot_from_before_the_vote_does_not_settle_a_tie(hosts):
 
 
 @pytest.mark.slow
-async def test_an_edited_host_beside_hosts_that_never_vote_stops_only_itself(hosts):
-    old = [as_last_release(await hosts.start(name)) for name in "ab"]
-    wrong = await hosts.start("c", Dearer)
-    await wrong.propose(b"100")
-
-    await exchange(wrong, *old)
-    await stopped_by_a_tie(wrong)
-
-    assert await published_index(old[0]) == 0
-    assert (await old[1].propose(b"1")).value == b"99"
-    await old[1].take_snapshot()
-    await until_published(old[1], after=1)
-    assert await (await hosts.start("c")).query_bytes(b"") == b"99"
-
-
-@pytest.mark.slow
 async def test_an_outvoted_host_that_never_stops_leaves_a_log_that_starts(hosts):
     right = [await hosts.start(name) for name in "ab"]
-    wrong = as_last_release(await hosts.start("c", Dearer))
+    wrong = without_votes(await hosts.start("c", Dearer))
     await wrong.propose(b"100")
     await exchange(wrong)
     await until_published(right[0], after=1)
@@ -354,7 +338,7 @@ async def test_a_vote_is_repeated_after_an_outage(hosts, monkeypatch):
 @pytest.mark.parametrize("end", [crash, lambda node: node.stop()], ids=["failure", "stop"])
 async def test_a_host_that_ends_during_a_vote_publishes_nothing(hosts, end):
     right = [await hosts.start(name) for name in "ab"]
-    as_last_release(await hosts.start("silent"))
+    without_votes(await hosts.start("silent"))
     wrong = await hosts.start("c", Dearer)
     await wrong.propose(b"100")
     await exchange(right[0])
