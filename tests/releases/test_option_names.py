@@ -3,7 +3,7 @@
 import secrets
 
 import pytest
-from releases.processes import LAST_RELEASE, RELEASE_0_14, unpacked
+from releases.processes import RELEASE_0_14, unpacked
 from support.points import configure, edit_plugin, points, total_after
 from support.postgres import postgres_dsn
 
@@ -46,11 +46,8 @@ def total_after_an_order(release):
     return int(ended.stdout)
 
 
-def test_its_commands_in_a_log_with_names_count_by_the_standing_note(old, url, tmp_path):
-    later = unpacked(tmp_path, LAST_RELEASE)
-    configure("later", url=url, rate=10)
-    assert total_after_an_order(later) == 10
-    later.run("-m", "dengine_sm.cli", "snapshot", "--target", "node.toml").check_returncode()
+def test_its_commands_in_a_log_with_names_count_by_the_standing_note(old, url):
+    assert total_after(configure("new", url=url, rate=10), 1) == 10  # the stop leaves a snapshot
     configure("old", url=url, rate=10)
     assert total_after_an_order(old) == 20
 

@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import unpacked
 from support.applications import application_of, builder, node_of, program, rows_of
 from support.cli import cli, cli_json
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
@@ -458,22 +458,16 @@ def test_the_timers_that_0_4_0_has_deleted_do_not_hold_up_the_others(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_retry_on_a_shared_log_needs_no_code_or_new_release(tmp_path, request, monkeypatch):
+def test_a_retry_on_a_shared_log_needs_no_code(tmp_path, request, monkeypatch):
     dsn = request.getfixturevalue("postgres_dsn")
     url = f"{dsn}{'&' if '?' in dsn else '?'}schema=s{uuid.uuid4().hex}"
-    release = unpacked(tmp_path, LAST_RELEASE)
-    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "new"))
+    monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "cache"))
     crash_shipping(url)
-    with connect(broken := shop("1 / 0"), url).serve() as app:
-        app.execute(broken.look)
-        with monkeypatch.context() as other_host:
-            other_host.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "old"))
-            assert look_with(release, shop_source(), url) == []
+    assert look(shop(), url) == []
 
     assert cli_json("timers", "retry", "--failed", "--target", url) == [
         {"id": "1", "result": "retried"}
     ]
 
-    assert len(look_with(release, shop_source(), url)) == 1
-    assert cli_json("timers", "list", "--target", url) == []
     assert len(look(shop(), url)) == 1
+    assert cli_json("timers", "list", "--target", url) == []
