@@ -250,15 +250,14 @@ def test_the_last_release_serves_beside_this_one_after_an_upgrade(programs, rele
     usually(["directory", *LOGS], "directory"),
     indirect=True,
 )
-def test_no_call_fails_in_the_two_deploys_that_add_a_command(programs):  # noqa: F811
-    first = app(1, verbs=[b"add"], stamp=None)
-    second = app(2, verbs=[b"add", b"double"], same=["app/1"], stamp=None)
+def test_no_call_fails_in_an_upgrade_that_keeps_the_old_rules(programs):  # noqa: F811
+    first, second = app(1, verbs=[b"add"]), app(2, verbs=[b"add"], same=["app/1"])
     hosts = {name: Host(programs, name, first, "add").wait_for() for name in "ab"}
 
-    for verb in ("add", "double"):
-        for name in hosts:
-            hosts[name].wait_for().stop()
-            hosts[name] = Host(programs, name, second, verb).wait_for()
+    for name in "aba":  # on a shared log, the last stop switches without the grace
+        hosts[name].wait_for().stop()
+        hosts[name] = Host(programs, name, second, "add").wait_for()
 
-    assert {verb for verb, *_ in final_rows(programs, hosts.values())} == {"add", "double"}
+    formats = [format for *_, format in final_rows(programs, hosts.values())]
+    assert (formats, {*formats}) == (sorted(formats), {"app/1", "app/2"})
     assert {*outcomes(programs).values()} == {"done"}
