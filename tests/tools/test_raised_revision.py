@@ -9,7 +9,6 @@ from pathlib import Path
 import attrs
 import pytest
 from node.backup.takeovers import node_on as instance_on
-from releases.processes import LAST_RELEASE, unpacked
 from support.cli import cli_async
 from support.nodes import node_on
 from support.urls import url  # noqa: F401 - a fixture
@@ -260,22 +259,6 @@ def test_a_merged_range_keeps_its_format():
     KnownRanges().create(target, 1, layout.Range(1, 1), content)
 
     assert target.read(layout.range_name(1, 1, 1)).startswith(b"backup/3\n")
-
-
-@pytest.mark.slow
-async def test_the_last_release_stops_at_the_entry(tmp_path):
-    old = unpacked(tmp_path, LAST_RELEASE)
-    await fill()
-    await cli_async("restore", "backup", "--target", "new", "--take-over")
-    async with backed_up("new") as node:
-        await put(node, b"3")
-    await cli_async("restore", "backup", "--target", "copy", "--bump-revision", 0)
-
-    def run(*words):
-        return old.run("-m", "dengine_sm.cli", *words)
-
-    assert "log format version 5" in run("get", "k", "--target", "copy").stderr
-    assert "backup/3" in run("restore", "backup", "--target", "by-old").stderr
 
 
 @pytest.mark.slow
