@@ -153,7 +153,7 @@ async def test_a_worker_follows_on_a_full_disk_and_writes_its_file_later(host, m
     worker = host.worker()
     membership = worker.state.membership
     with monkeypatch.context() as patch:
-        patch.setattr("dengine_sm._connect.election.membership.uninherited_file", refuse)
+        patch.setattr("dengine_sm.node._process_notes.uninherited_file", refuse)
         await host.greet(worker)
     assert worker.election.find_node() is None
     assert membership.is_put_off
