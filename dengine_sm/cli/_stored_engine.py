@@ -12,7 +12,6 @@ from contextlib import closing
 import attrs
 
 from dengine_sm._adapters.traits import is_machine_class
-from dengine_sm._base.defaults import is_given
 from dengine_sm._base.format_names import MachineKind, kind_of
 from dengine_sm._base.reporting.library_errors import catchable
 from dengine_sm.config import NodeConfig, StateMachineSection
@@ -86,7 +85,7 @@ def _with_stored_engine(config: NodeConfig, machine: type | None) -> StateMachin
     the default. With `machine`, also return None unless that class is a `Machine`.
     """
     section = config.state_machine
-    if is_given(section.backend) or section.storage:
+    if section.is_given("backend") or section.storage:
         return None
 
     data_dir = config.node.data_dir

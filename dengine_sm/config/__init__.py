@@ -5,7 +5,6 @@ Later sources win: defaults, the file, `DENGINE_SM__SECTION__FIELD` variables, o
 
 from __future__ import annotations
 
-import functools
 import ipaddress
 import json
 import os
@@ -19,10 +18,9 @@ from typing import Any, Literal, TypeAlias, cast
 import attrs
 from attrs.validators import ge, instance_of, lt, min_len
 
-from dengine_sm._base import defaults
-from dengine_sm._base.defaults import is_given, keeps_defaults
 from dengine_sm._base.text import inputs, location_text
 from dengine_sm._base.text.password_masking import HIDDEN, masked, observed_text
+from dengine_sm.config._given import GIVEN_DEFAULTS, Section, settings_in
 from dengine_sm.config._structuring import number_of, structure
 from dengine_sm.errors import ConfigError
 
@@ -60,22 +58,31 @@ def _directory(value: str | os.PathLike[str]) -> Path:
 
     A value that is no valid path is returned unchanged, and the start of a node refuses it.
     """
-    # A `Path` is not copied, because `is_given` recognizes the default by its identity.
+    # A `Path` is not copied, so that an `UnanchoredPath` keeps its class.
     if not isinstance(value, Path):
         with suppress(ConfigError, TypeError):
             return location_text.directory_path(os.fspath(value))
     return cast("Path", value)
 
 
-@keeps_defaults
+def _path_and_class(path: Path) -> tuple[Path, bool]:
+    """Return what to compare of a `data_dir`; a node creates no data at an `UnanchoredPath`."""
+    return path, isinstance(path, location_text.UnanchoredPath)
+
+
 @attrs.frozen
-class NodeSection:
+class NodeSection(Section):
     """`[node]`: the name and the data directory of the node."""
 
-    name: str = attrs.field(default=defaults.NODE_NAME, validator=min_len(1))
+    _OMISSION_MATTERS = "name", "data_dir"
+
+    name: str = attrs.field(default="node-1", validator=min_len(1))
     """The name of the node in messages and in `status`."""
     data_dir: Path = attrs.field(
-        default=defaults.DATA_DIR, converter=_directory, metadata={"parse": _data_dir}
+        default=Path("dengine-data"),
+        converter=_directory,
+        eq=_path_and_class,
+        metadata={"parse": _data_dir},
     )
     """The directory of the log, the state and the snapshots.
 
@@ -96,12 +103,13 @@ class NodeSection:
     """
 
 
-@keeps_defaults
 @attrs.frozen
-class StateMachineSection:
+class StateMachineSection(Section):
     """`[state_machine]`: the backend that the node runs."""
 
-    backend: str = defaults.BACKEND
+    _OMISSION_MATTERS = ("backend",)
+
+    backend: str = "file"
     """The name of an installed backend; `dengine-sm backends` lists them."""
     options: dict[str, Any] = attrs.field(factory=dict, repr=_names_only)
     """The options of the backend. If `storage` is set, they are the options of that backend."""
@@ -115,6 +123,8 @@ class StateMachineSection:
     """
 
     def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+
         if given := [name for name in self.forget_options if name in self.options]:
             raise ConfigError(
                 f"state_machine.forget_options: {given[0]!r} is also set in state_machine.options; "
@@ -172,8 +182,6 @@ def _number(name: str, value: object, zero: float) -> Any:
 
     `zero` is added to the result: pass 0.0 to get a float, or 0 to keep an integer.
     """
-    if value is defaults.NO_AGE or value is defaults.ONE_LIMIT:
-        return value
     try:
         # Adding 0 raises TypeError if the value is not a number.
         return number_of(name, value) + zero
@@ -195,8 +203,18 @@ def _interval_s(value: float | str | timedelta) -> float:
     return cast("float", _number("interval_s", value, 0.0))
 
 
+_ONE_ZERO = ("max_age_s",)
+"""The `given_defaults` of a `HistorySection` that ends a stored retention."""
+_TWO_ZEROS = "max_age_s", "max_bytes"
+"""The `given_defaults` of a `HistorySection` whose zeros may only be copies of the defaults."""
+
+
+def _is_one_zero(given_defaults: tuple[str, ...]) -> bool:
+    return given_defaults == _ONE_ZERO
+
+
 @attrs.frozen
-class HistorySection:
+class HistorySection(Section):
     """`[history]`: how far back the snapshots and the log reach.
 
     The node always keeps two snapshots, and without either limit only those. It deletes history
@@ -210,11 +228,17 @@ class HistorySection:
     Note:
         `connect(history=HistorySection())` returns to the default, and
         `HistorySection(max_age_s=0)` ends a stored retention in a configuration. There, a lone
-        `max_bytes=0`, or a 0 that `attrs.evolve` puts in, cannot be told from the default, and may
-        keep that retention.
+        `max_age_s=0.0` or `max_bytes=0` may be a default that was copied from another section. So
+        it keeps that retention and logs a warning, as does a 0 that `attrs.evolve` puts in.
     """
 
-    max_age_s: float = attrs.field(default=defaults.NO_AGE, converter=_max_age_s, validator=ge(0))
+    _OMISSION_MATTERS = "max_age_s", "max_bytes"
+
+    # Two zeros equal no limits at all, because the data stores both in the same way.
+    given_defaults: tuple[str, ...] = attrs.field(
+        default=(), kw_only=True, converter=tuple, eq=_is_one_zero
+    )
+    max_age_s: float = attrs.field(default=0.0, converter=_max_age_s, validator=ge(0))
     """Keep the history for this long, such as `30d`, unless it exceeds `max_bytes`.
 
     In Python, it may also be a `timedelta`.
@@ -227,39 +251,25 @@ class HistorySection:
         """`max_age_s` and `max_bytes`, as the data stores them."""
         return self.max_age_s, self.max_bytes
 
-    def __getstate__(self) -> dict[str, object]:
-        """Return the two limits for a pickle, which remembers which of them the user has set.
+    @property
+    def ends_retention(self) -> bool:
+        """Whether this section of a configuration ends a stored retention."""
+        return _is_one_zero(self.given_defaults)
 
-        A limit that was left at its default is stored as a `DefaultFloat` or a `DefaultInt`.
-        """
-        age = self.max_age_s
-        size = self.max_bytes
-        is_unset = not size and (age is defaults.NO_AGE or age is defaults.ONE_LIMIT)
-        size = defaults.DefaultInt() if is_unset else size
-        return {"max_age_s": defaults.marked(age), "max_bytes": size}
+    def _given_defaults_in(self, arguments: Mapping[str, object]) -> tuple[str, ...]:
+        if any(self.limits):
+            return ()
+        if self.ends_retention or self._has_deliberate_zero(arguments):
+            return _ONE_ZERO
+        return _TWO_ZEROS if super()._given_defaults_in(arguments) else ()
 
-    def __setstate__(self, state: dict[str, object]) -> None:
-        """Restore the section from a pickle; limits that were not set get their defaults."""
-        marks = defaults.DefaultFloat, defaults.DefaultInt
-        given = {name: limit for name, limit in state.items() if not isinstance(limit, marks)}
-        _init_history(self, **({"max_age_s": 0} if given == {"max_bytes": 0} else given))
+    def _has_deliberate_zero(self, arguments: Mapping[str, object]) -> bool:
+        """Tell whether the only argument is a 0 that cannot be the default of another section."""
+        if len(arguments) != 1 or GIVEN_DEFAULTS in arguments:
+            return False
 
-
-_init_limits = HistorySection.__init__
-
-
-@functools.wraps(_init_limits)
-def _init_history(self: HistorySection, /, *args: Any, **kwargs: Any) -> None:
-    _init_limits(self, *args, **kwargs)
-    given = [*map(is_given, (*args, *kwargs.values()))]
-    if given == [True] and not self.max_age_s:
-        # A lone `max_bytes=0` may have been copied from another `HistorySection`, as its default.
-        # So it must not end a stored retention, which would delete history.
-        is_doubtful = kwargs.get("max_bytes") == 0
-        object.__setattr__(self, "max_age_s", 0.0 if is_doubtful else defaults.ONE_LIMIT)
-
-
-HistorySection.__init__ = _init_history  # type: ignore[method-assign, assignment]  # attrs does not tell what was passed
+        [(name, zero)] = arguments.items()
+        return type(zero) is not type(getattr(self, name))
 
 
 def _target(value: str | os.PathLike[str] | Literal[False]) -> str:
@@ -404,14 +414,15 @@ _LISTEN = {"parse": _listen_address}
 _FILE = {"parse": inputs.path}
 
 
-@keeps_defaults
 @attrs.frozen
-class ServerSection:
+class ServerSection(Section):
     """`[server]`: the network service."""
+
+    _OMISSION_MATTERS = ("listen",)
 
     enabled: bool = True
     """Serve clients over the network. With `false`, the node opens no port."""
-    listen: str = attrs.field(default=defaults.LISTEN, validator=host_and_port, metadata=_LISTEN)
+    listen: str = attrs.field(default="127.0.0.1:9081", validator=host_and_port, metadata=_LISTEN)
     """The address to listen on, as `HOST:PORT`. Port 0 takes any free port."""
     advertise: str = attrs.field(default="", validator=optional_host_and_port, metadata=_ADDRESS)
     """The `HOST:PORT` to advertise to clients if it is not `listen`, such as a service name."""
@@ -478,6 +489,8 @@ class ServerSection:
         Raises:
             ValueError: has a line for each problem.
         """
+        super().__attrs_post_init__()
+
         problems = []
         if bool(self.tls_cert) != bool(self.tls_key):
             problems.append("expected both of tls_cert and tls_key, or neither")
@@ -513,13 +526,18 @@ def is_loopback(address: str) -> bool:
         return host.lower() == "localhost"
 
 
+def _limits_and_zeros(history: HistorySection) -> object:
+    """Return what to compare of `[history]`; two zeros log a warning, and no limits do not."""
+    return history.limits, history.given_defaults
+
+
 @attrs.frozen
 class NodeConfig:
     """All settings of a node; `NodeConfig()` is a working default.
 
-    Setting a key to its default value differs from omitting it. A default is a plain `str`, `int`,
-    `float` or `Path`, and still counts as omitted after `attrs.evolve`, `attrs.asdict`, or a copy
-    or pickle of its section.
+    Setting a key to its default value differs from omitting it. Where that matters, a section
+    names the key in `given_defaults`, and differs from one that omits the key. An omitted key stays
+    omitted after `attrs.evolve`, `attrs.asdict`, or a copy or pickle of its section.
     """
 
     node: NodeSection = NodeSection()
@@ -527,7 +545,7 @@ class NodeConfig:
     log: LogSection = attrs.field(factory=LogSection)
     snapshot: SnapshotSection = SnapshotSection()
     server: ServerSection = ServerSection()
-    history: HistorySection = HistorySection()
+    history: HistorySection = attrs.field(default=HistorySection(), eq=_limits_and_zeros)
     backup: BackupSection = BackupSection()
 
 
@@ -562,17 +580,19 @@ def load_config(
             every problem.
     """
     document = {} if path is None else _read(path)
-    file_data_dir = _setting_in(document, "node", "data_dir")
 
     sources = [] if path is None else [str(path)]
+    changes = []
     for name, text in _checked_variables(os.environ if environ is None else environ).items():
         place = _place_of(name)
-        _put(document, place, _of_variable(place, text))
+        changes.append((place, _of_variable(place, text)))
         sources.append(name)
+    changes += [(name.split("."), value) for name, value in overrides.items() if value is not None]
 
-    for name, value in overrides.items():
-        if value is not None:
-            _put(document, name.split("."), value)
+    changed: dict[str, Any] = {}
+    for place, value in changes:
+        _put(document, place, value)
+        _put(changed, place, value)
 
     if only:
         section, _, beginning = only.partition(".")
@@ -584,8 +604,9 @@ def load_config(
         _refuse_hidden(document)
         config = structure(NodeConfig, document, where="")
         _refuse_unexpanded(config)
-        if [*document.get("history", ())] == ["max_bytes"] and not config.history.max_bytes:
-            # Here a lone `max_bytes = 0` comes from the user, so it ends a stored retention.
+        limits = [*document.get("history", ())]
+        if limits in (["max_age_s"], ["max_bytes"]) and not any(config.history.limits):
+            # Here a lone 0 comes from the user, so it ends a stored retention.
             config = attrs.evolve(config, history=HistorySection(max_age_s=0))
         _check_scheme(document.get("server", {}).get("listen", ""), config.server)
     except ConfigError as exc:
@@ -593,9 +614,8 @@ def load_config(
         text = "\n  - ".join([f"the configuration{where} is wrong:", *exc.problems])
         raise ConfigError(text, problems=exc.problems) from None
 
-    # The identity tells whether a variable or an override has replaced the file's text.
-    is_from_file = file_data_dir and _setting_in(document, "node", "data_dir") is file_data_dir
-    if path is not None and is_from_file:
+    is_replaced = _setting_in(changed, "node", "data_dir") is not None
+    if path is not None and _setting_in(document, "node", "data_dir") and not is_replaced:
         config = _with_marked_data_dir(config, Path(inputs.path(os.fspath(path))))
     return config
 
@@ -702,13 +722,11 @@ def given_settings(config: NodeConfig) -> dict[str, Any]:
     """Return the values that a configuration does not leave at their defaults, by dotted name."""
     given: dict[str, Any] = {}
     for section, omitted in attrs.asdict(NodeConfig(), recurse=False).items():
-        for name, default in attrs.asdict(omitted, recurse=False).items():
-            value = getattr(getattr(config, section), name)
-            # Only some defaults can be told from an equal value that the user has given.
-            is_written_out = is_given(value) and not is_given(default)
+        table = attrs.asdict(getattr(config, section), recurse=False)
+        for name, value in settings_in(table).items():
             if isinstance(value, Mapping):
                 given |= {f"{section}.{name}.{key}": option for key, option in value.items()}
-            elif is_written_out or value != default:
+            elif name in table.get(GIVEN_DEFAULTS, ()) or value != getattr(omitted, name):
                 given[f"{section}.{name}"] = value
     return given
 
@@ -865,7 +883,12 @@ def parse_options(options: Iterable[str]) -> dict[str, Any]:
 
 def config_to_toml(config: NodeConfig) -> str:
     """Return a TOML file that `load_config` reads back as an equal config, with its secrets."""
-    return sections_to_toml(attrs.asdict(config))
+    document = attrs.asdict(config)
+    for name, section in attrs.asdict(config, recurse=False).items():
+        if isinstance(section, Section):
+            for setting in section.omitted():
+                del document[name][setting]
+    return sections_to_toml(document)
 
 
 def sections_to_toml(document: Mapping[str, Any]) -> str:
@@ -874,10 +897,10 @@ def sections_to_toml(document: Mapping[str, Any]) -> str:
     has_url = bool(document.get("log", {}).get("url"))
     for section, fields in document.items():
         lines.append(f"\n[{section}]")
-        for name, value in fields.items():
+        for name, value in settings_in(fields).items():
             # With a log URL, an omitted `name` or `data_dir` means the host name or a cache.
             # Writing the default value would change that, so the line is commented out.
-            is_unset = has_url and section == "node" and not is_given(value)
+            is_unset = has_url and section == "node" and name in NodeSection(**fields).omitted()
             line = f"{name} = {_toml(value)}"
             lines.append(f"# {line}" if is_unset else line)
     return "\n".join(lines).lstrip() + "\n"

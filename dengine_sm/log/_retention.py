@@ -9,7 +9,6 @@ import math
 import time
 from collections.abc import Iterable
 
-from dengine_sm._base.defaults import ONE_LIMIT
 from dengine_sm.config import HistorySection, NodeConfig
 
 LEAST = 2
@@ -24,7 +23,12 @@ def history_in(config: NodeConfig) -> HistorySection | None:
     history.
     """
     history = config.history
-    return history if any(history.limits) or history.max_age_s is ONE_LIMIT else None
+    return as_stored(history) if any(history.limits) or history.ends_retention else None
+
+
+def as_stored(history: HistorySection) -> HistorySection:
+    """Return the retention that the data has once it follows `history`."""
+    return history if any(history.limits) else HistorySection()
 
 
 def covering(*retentions: HistorySection) -> HistorySection:

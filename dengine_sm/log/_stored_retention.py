@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 
 from dengine_sm._base.codec import decode_prefix, encode
-from dengine_sm._base.defaults import is_given
 from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm.config import HistorySection, NodeConfig
 from dengine_sm.errors import StorageError
@@ -17,11 +16,11 @@ from dengine_sm.files import read_file, storage_errors, write_file
 from dengine_sm.log._retention import covering, history_in
 
 FOLDER = ".connect"
-"""The folder of the files, which is where the processes of 0.14.0 expect them."""
+"""The folder of the files in a data directory."""
 FILES = f"{FOLDER}/history", f"{FOLDER}/retention"
 """The two files that store the retention.
 
-A directory of 0.3.0 has only the first file. Processes of 0.14.0 write and expect both files.
+A data directory of 0.3.0 has only the first file. Processes of 0.15.0 write and expect both files.
 """
 
 logger = logging.getLogger("dengine_sm.node")
@@ -68,7 +67,7 @@ class StoredRetention:
 
     def warn_of_zeros(self, config: NodeConfig) -> None:
         """Warn if a configuration has two limits of 0, which do not end the stored retention."""
-        has_zeros = history_in(config) is None and is_given(config.history.max_age_s)
+        has_zeros = history_in(config) is None and config.history.is_given("max_age_s")
         if has_zeros and self.read() != config.history:
             text = "[history] with two limits of 0 keeps the stored retention; to end it, give one:"
             warn_once(logger.name, "%s max_age_s = 0", text)

@@ -1,9 +1,11 @@
 """A setting that was given differs from an omitted one, however the configuration was made."""
 
 import copy
+import json
 import pickle
 import socket
 from datetime import timedelta
+from itertools import combinations
 from pathlib import Path
 
 import attrs
@@ -11,6 +13,7 @@ import pytest
 from support.cli import cli
 
 from dengine_sm import ConfigError, Machine, NodeBuilder, NodeConfig, command, connect, load_config
+from dengine_sm._base.reporting import log_once
 from dengine_sm.cli import _run
 from dengine_sm.config import (
     HistorySection,
@@ -18,6 +21,7 @@ from dengine_sm.config import (
     NodeSection,
     ServerSection,
     StateMachineSection,
+    config_to_toml,
 )
 from dengine_sm.log._retention import history_in
 from dengine_sm.log._stored_retention import StoredRetention
@@ -66,6 +70,10 @@ def pickled(value, protocol=None):
     return pickle.loads(pickle.dumps(value, protocol))
 
 
+def as_json(config):
+    return json.loads(json.dumps(attrs.asdict(config), default=str))
+
+
 def with_other_settings(config):
     return attrs.evolve(
         config,
@@ -83,6 +91,8 @@ COPIES = {
     "asdict": with_each_section(lambda section: type(section)(**attrs.asdict(section))),
     "copy": with_each_section(copy.copy),
     "deepcopy": copy.deepcopy,
+    "a file": lambda config: from_file(config_to_toml(config)),
+    "asdict as overrides": lambda config: load_config(environ={}, overrides=as_json(config)),
     "pickle": pickled,
     "pickle 0": lambda config: pickled(config, 0),
     "evolve of a pickle": lambda config: with_each_section(attrs.evolve)(pickled(config)),
@@ -306,6 +316,55 @@ ADDRESSES = cases(
 @pytest.mark.parametrize(("make", "expected"), ADDRESSES)
 def test_a_server_takes_a_free_port_only_if_the_address_is_omitted(make, expected):
     assert_of_each_copy(make(), address_of_unstarted_server, expected)
+
+
+# Equality
+
+
+@pytest.mark.parametrize(
+    "kind", [RETENTIONS, NODES, BACKENDS, ADDRESSES], ids=["history", "node", "backend", "server"]
+)
+def test_configurations_that_behave_differently_differ_and_so_does_their_repr(kind):
+    configs = [(make(), behaviour) for make, behaviour in (case.values for case in kind)]
+
+    for (one, its_behaviour), (other, others_behaviour) in combinations(configs, 2):
+        if its_behaviour != others_behaviour:
+            assert one != other
+            assert repr(one) != repr(other)
+
+
+@pytest.mark.parametrize(("make", "_behaviour"), [*RETENTIONS, *NODES, *BACKENDS, *ADDRESSES])
+def test_a_copy_is_equal(make, _behaviour):
+    config = make()
+
+    assert [how for how, copied in COPIES.items() if copied(config) != config] == []
+
+
+def test_sections_with_one_effect_are_equal_however_they_were_made():
+    assert NodeSection("a") == attrs.evolve(NodeSection("node-1"), name="a")
+    assert NodeSection(run_tasks=True) == NodeSection()
+    assert {MONTH} == {HistorySection("30d", 0), attrs.evolve(HistorySection(0), max_age_s="30d")}
+    assert HistorySection(0) == HistorySection(max_bytes="0MB") != HistorySection()
+
+
+def test_zeros_that_keep_a_retention_log_a_warning_and_so_differ_from_no_limits(caplog):
+    with_zeros = with_a_stored_month(of_history(max_age_s=0.0))
+    log_once.warn_once.cache_clear()
+
+    connect(Counter, with_zeros)
+
+    assert "to end it, give one: max_age_s = 0" in caplog.text
+    assert with_zeros != with_a_stored_month(NodeConfig())
+
+
+def test_a_directory_where_no_data_is_created_differs_from_its_plain_path():
+    Path("etc").mkdir()
+    Path("etc/node.toml").write_text('node.data_dir = "data"')
+
+    assert load_config("etc/node.toml") != of_node(data_dir="data")
+    assert load_config("etc/node.toml", overrides={"node.data_dir": "data"}) == of_node(
+        data_dir="data"
+    )
 
 
 # The command line

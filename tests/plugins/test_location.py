@@ -233,7 +233,10 @@ def test_config_show_gives_a_file_with_the_same_meaning():
     shown = cli("config", "show", "--show-secrets", written(f'log.url = "{URL}"')).stdout
     Path("shown.toml").write_text(shown)
 
-    assert located(load_config(Path("shown.toml"))) == located(load_config(Path("node.toml")))
+    again, original = (located(load_config(name)) for name in ("shown.toml", "node.toml"))
+
+    assert (again.node, again.log, again.history) == (original.node, original.log, original.history)
+    assert cli("config", "show", "--show-secrets", "shown.toml").stdout == shown
 
 
 def test_a_file_that_still_names_the_directory_from_before_a_move_gets_a_cache(caplog):

@@ -454,11 +454,11 @@ def with_installed_names(config: NodeConfig) -> NodeConfig:
     storage = section.storage and installed_spelling(Backend, section.storage)
     engine = installed_spelling(LogBackend, config.log.engine)
 
-    if backend == section.backend and storage == section.storage and engine == config.log.engine:
-        return config
+    if backend != section.backend:  # otherwise an omitted backend would become a given one
+        section = attrs.evolve(section, backend=backend)
 
     return attrs.evolve(
         config,
-        state_machine=attrs.evolve(section, backend=backend, storage=storage),
+        state_machine=attrs.evolve(section, storage=storage),
         log=attrs.evolve(config.log, engine=engine),
     )

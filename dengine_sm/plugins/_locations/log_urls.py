@@ -18,12 +18,11 @@ from pathlib import Path
 
 import attrs
 
-from dengine_sm._base.defaults import DATA_DIR, is_given
 from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._base.system.os_errors import needing
 from dengine_sm._base.text import inputs, location_text
 from dengine_sm._base.text.password_masking import is_secret_name, masked
-from dengine_sm.config import ENV_PREFIX, LogSection, NodeConfig
+from dengine_sm.config import ENV_PREFIX, LogSection, NodeConfig, NodeSection
 from dengine_sm.errors import ConfigError
 from dengine_sm.plugins import LogBackend, find, find_by_scheme, structure_options, without_secrets
 
@@ -112,10 +111,10 @@ def with_url(config: NodeConfig, url: str = "") -> NodeConfig:
     log = attrs.evolve(log, url=url, engine=backend.name, options={**log.options, **options})
     _refuse_unexpanded(log.engine, log.options, log.options.keys() - options.keys())
 
-    if not is_given(node.data_dir) or _is_earlier_directory(node.data_dir):
+    if not node.is_given("data_dir") or _is_earlier_directory(node.data_dir):
         node = attrs.evolve(node, data_dir=_cache_of(log))
     # All hosts may have the same configuration, so the host name tells their nodes apart.
-    if not is_given(node.name):
+    if not node.is_given("name"):
         node = attrs.evolve(node, name=socket.gethostname() or node.name)
     return attrs.evolve(config, log=log, node=node)
 
@@ -151,7 +150,7 @@ def _is_earlier_directory(data_dir: Path) -> bool:
     add a shared log's URL without removing it. The node then ignores that directory, and uses a
     cache directory.
     """
-    if data_dir != DATA_DIR or not location_text.has_own_log(data_dir):
+    if data_dir != NodeSection().data_dir or not location_text.has_own_log(data_dir):
         return False
     text = "node.data_dir: %s has a log of its own, so the node uses a cache; remove this setting"
     warn_once(inputs.logger.name, text, str(data_dir))
