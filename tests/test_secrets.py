@@ -101,6 +101,11 @@ def test_show_hides_all_options_of_a_missing_plugin(file):
     assert set(json.loads(show(file, "--json"))["log"]["options"].values()) == {"<hidden>"}
 
 
+def values_of(config):
+    """Return the value of each setting; a shown file also gives those that were omitted."""
+    return attrs.asdict(config, filter=lambda field, _: field.name != "given_defaults")
+
+
 @pytest.mark.usefixtures("installed")
 def test_a_shown_file_is_refused_until_its_secrets_are_given(file):
     original = load_config(file, environ={})
@@ -115,7 +120,7 @@ def test_a_shown_file_is_refused_until_its_secrets_are_given(file):
     with pytest.raises(ConfigError) as caught:
         load_config(file, environ={})
     assert all(name in shown and name in str(caught.value) for name in variables)
-    assert load_config(file, environ=variables) == original
+    assert values_of(load_config(file, environ=variables)) == values_of(original)
 
 
 def test_the_flag_shows_a_complete_file(file):
@@ -123,7 +128,7 @@ def test_the_flag_shows_a_complete_file(file):
 
     file.write_text(show(file, "--show-secrets"))
 
-    assert load_config(file, environ={}) == original
+    assert values_of(load_config(file, environ={})) == values_of(original)
 
 
 @pytest.mark.parametrize(
