@@ -432,6 +432,11 @@ class DataDirectory:
             return False
         return bool(matching(self.path, f"{record.name}/*"))
 
+    @property
+    def was_closed(self) -> bool:
+        """Whether a node has stopped cleanly on the stored state, and none has opened it since."""
+        return self._record is not None and bool(self._record.was_closed)
+
     def why_not_reusable(
         self, backend: str, survives: Survives, needs_identity: bool
     ) -> str | None:
