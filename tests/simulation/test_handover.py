@@ -1,12 +1,16 @@
-"""The snapshots of an upgrade reach the other hosts soon after a fault has ended."""
+"""In a handover, one old host uploads, and all new hosts get one state, also after a fault."""
 
 import asyncio
+import json
+from contextlib import suppress
 
 import pytest
+from simulation import world
 from simulation.cluster import scenario
 from simulation.journal import DearerLines, DearerUncomparedLines, Lines, UncomparedLines
+from simulation.world import current, dice
 
-from dengine_sm import CommitLogError
+from dengine_sm import CommitLogError, SimpleStateMachine
 from dengine_sm.log._records import Activity, Duty
 from dengine_sm.log._snapshot_manifest import _unpack
 
@@ -112,3 +116,208 @@ async def test_a_restarted_host_gives_up_the_turn_of_its_killed_process(cluster)
 
     # The second host waits for the first one's snapshot, which must not wait for it in turn.
     await asyncio.wait_for(second.start(), 40)
+
+
+class Members(SimpleStateMachine):
+    snapshot_format = "members/1"
+    has_reproducible_snapshots = True
+
+    def __init__(self):
+        self.cards = {}
+
+    def apply(self, command):
+        self.cards[command.decode()] = 0
+        return b"%d" % len(self.cards)
+
+    def query(self, query):
+        return json.dumps(self.cards).encode()
+
+    def save(self, path):
+        if current():  # the loader tries the class outside the world
+            world.sleep(getattr(current().process.host, "save_s", 0.1))
+        path.write_text(json.dumps(self.cards))
+
+    def load(self, path):
+        self.cards = json.loads(path.read_text())
+
+
+class MembersWithCards(Members):
+    """Draws a random number for each member of version 1."""
+
+    snapshot_format = "members/2"
+    readable_formats = ("members/1",)
+
+    def load(self, path):
+        super().load(path)
+        if self.loaded_format == "members/1" and current():
+            world.sleep(0.1)
+            self.cards = {name: dice().getrandbits(64) for name in self.cards}
+
+
+async def cards_on(host):
+    return json.loads(await host.call(lambda node: node.query_bytes(b"")))
+
+
+async def require_one_state(hosts):
+    first, *others = [await cards_on(host) for host in hosts]
+    assert first["1"]
+    assert others == [first] * len(others)
+
+
+async def hosts_to_upgrade(cluster, count, *, beside=0):
+    """Return stopped hosts with the new code; `beside` further hosts still run the old code."""
+    hosts = await cluster.start(Members, count + beside)
+    await add_line(hosts[0])
+    for host in hosts[:count]:
+        await host.stop()
+        host.machine = MembersWithCards
+    return hosts[:count]
+
+
+def note_uploads(hosts):
+    """Return a list that gets the name of a host for each snapshot that the host uploads."""
+
+    def watch(host, write_blob):
+        async def note(chunks):
+            names.append(host.name)
+            return await write_blob(chunks)
+
+        host.store.write_blob = note
+
+    names = []
+    for host in hosts:
+        watch(host, host.store.write_blob)
+    return names
+
+
+@pytest.mark.parametrize("old_hosts", [0, 1])
+@scenario
+async def test_new_hosts_that_start_together_adopt_one_conversion(cluster, old_hosts):
+    hosts = await hosts_to_upgrade(cluster, 3, beside=old_hosts)
+
+    await asyncio.gather(*(host.start() for host in hosts))
+
+    await require_one_state(hosts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "restart", "cut"])
+@pytest.mark.parametrize("after_s", [0.2, 0.35, 0.5])
+@scenario
+async def test_new_hosts_have_one_state_after_a_fault_at_any_step(cluster, fault, after_s):
+    async def start(host):
+        while host.service.is_gone:
+            with suppress(ConnectionError, CommitLogError):
+                await host.start()
+
+    hosts = first, second = await hosts_to_upgrade(cluster, 2)
+    first.store.transfer_s = second.store.transfer_s = 0.2
+    starts = [asyncio.create_task(first.start())]
+    await asyncio.sleep(0.05)
+    starts.append(asyncio.create_task(second.start()))
+    await asyncio.sleep(after_s)
+
+    if fault == "cut":
+        with first.cut_off():
+            await asyncio.sleep(20)
+    else:
+        first.kill()
+        await asyncio.sleep(20 if fault == "kill" else 4)
+        await start(first)
+    await asyncio.gather(*starts, return_exceptions=True)
+    await start(first)
+    await asyncio.sleep(5)
+
+    await require_one_state(hosts)
+
+
+@scenario
+async def test_a_host_that_serves_an_unpublished_conversion_adopts_the_published_one(cluster):
+    first, second = await hosts_to_upgrade(cluster, 2)
+    first.store.write_blob = refuse_upload
+    await first.start()
+    del first.store.write_blob
+    unpublished = await cards_on(first)
+
+    with first.cut_off():
+        await second.start()
+    published = await cards_on(second)
+    await asyncio.sleep(5)
+
+    assert await cards_on(first) == published != unpublished
+    await add_line(first)
+    await second.stop()
+    await first.stop()
+    await second.start()
+    assert (await cards_on(second)).keys() == published.keys()
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_second_conversion_is_not_published_over_the_first(cluster):
+    hosts = first, second = await hosts_to_upgrade(cluster, 2)
+    may_upload = False
+    write_blob = first.store.write_blob
+
+    async def write_late(chunks):
+        while not may_upload:
+            await asyncio.sleep(0.1)
+        return await write_blob(chunks)
+
+    # The second host converts first, and restarts on that state while the first one uploads.
+    second.store.write_blob = refuse_upload
+    await second.start()
+    second.kill()
+    del second.store.write_blob
+    first.store.write_blob = write_late
+    starting = asyncio.create_task(first.start())
+    await asyncio.sleep(20)
+    await second.start()
+    published = await cards_on(second)
+
+    may_upload = True
+    await starting
+
+    assert [await cards_on(host) for host in hosts] == [published] * 2
+
+
+@pytest.mark.slow
+@scenario
+async def test_one_old_host_uploads_the_last_state(cluster):
+    async def keep_adding():
+        while True:
+            await add_line(old_hosts[0])
+            await asyncio.sleep(0.05)
+
+    [new] = await hosts_to_upgrade(cluster, 1, beside=3)
+    old_hosts = cluster.hosts[1:]
+    await asyncio.sleep(5)
+    for host in old_hosts:
+        host.store.transfer_s = 1
+    adding = asyncio.gather(keep_adding(), return_exceptions=True)
+    await asyncio.sleep(1)
+    uploads = note_uploads(old_hosts)
+
+    await new.start()
+
+    await adding
+    await asyncio.sleep(15)
+    assert len(uploads) == 2  # the first snapshot is for the trial of the load
+    assert all("it needs the upgrade" in str(host.service.failure) for host in old_hosts)
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_new_host_waits_for_an_old_one_however_slowly_it_saves(cluster):
+    [old] = await cluster.start(Members, 1)
+    await add_line(old)
+    old.save_s = 70
+    starting = asyncio.create_task(cluster.start(MembersWithCards, 1))
+    await asyncio.sleep(65)
+    old.save_s = 310
+    await old.call(lambda node: node.propose(b"2"))
+
+    [new] = await starting
+
+    # Only a member that `load` has read gets a number.
+    assert [*map(bool, (await cards_on(new)).values())] == [True, True]

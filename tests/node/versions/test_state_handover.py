@@ -2,12 +2,13 @@
 
 import asyncio
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 from node.snapshotting_nodes import published, settled
 from node.snapshotting_nodes import start as start
 from support.polling import until_async
-from support.wallets import Wallet, crash, total, wallet
+from support.wallets import Wallet, accepted_index, crash, total, wallet
 
 from dengine_sm import (
     DEngineError,
@@ -16,7 +17,7 @@ from dengine_sm import (
     Survives,
 )
 from dengine_sm.errors import StorageFormatError
-from dengine_sm.node import _handover as upgrade
+from dengine_sm.node._disputes import Disputes
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import when_due
 
@@ -183,21 +184,90 @@ async def test_under_writes_the_new_version_applies_no_old_command(start, names)
     assert {await total(one) for one in nodes} == {5000 * len(acknowledged)}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("cause", ["save fails", "only a client"])
-async def test_the_upgrade_proceeds_if_no_snapshot_can_come(start, caplog, cause):
+@in_memory_and_on_disk
+async def test_a_host_that_cannot_save_is_not_taken_over_until_it_is_stopped(start, survives):
     async def save(self, directory, last_included):
         if self.len():
             raise SnapshotError("the disk is full")
         return await Wallet.generate_snapshot_data(self, directory, last_included)
 
-    if cause == "save fails":
-        old = await start("a", wallet(1, generate_snapshot_data=save))
-    else:
-        await (await start("a", wallet(1))).stop()
-        old = await start("client", wallet(1), is_temporary=True)
+    old = await start("a", wallet(1, generate_snapshot_data=save))
     await old.propose(b"7")
 
-    async with asyncio.timeout(upgrade._REHEARSAL_S / 2):
+    for _ in range(2):
+        with pytest.raises(SnapshotError, match="could try its load, so this start is refused"):
+            await start("b", wallet(2, survives))
+    await old.propose(b"7")
+    assert "the disk is full" in old.status().snapshot_problem
+
+    await old.stop()
+    assert await total(await start("b", wallet(2, survives))) == 14
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("directory", ["a", "client"])
+async def test_the_upgrade_proceeds_beside_a_mere_client(start, caplog, directory):
+    await (await start("a", wallet(1))).stop()
+    old = await start(directory, wallet(1), is_temporary=True)
+    await old.propose(b"7")
+
+    async with asyncio.timeout(30):
         assert await total(await start("b", wallet(2))) == 7
     assert "takes over without trying its load" in caplog.text
+
+
+async def test_the_new_host_waits_for_an_old_one_that_is_writing_a_snapshot(start):
+    old = await start("old", wallet(1))
+    await old.propose(b"5000")
+
+    async with core_of(old).manager.snapshotting:
+        starting = asyncio.create_task(start("new", wallet(2)))
+        await asyncio.sleep(70)
+        assert (await old.propose(b"5000")).succeeded
+
+    assert await total(await starting) == 10_000
+
+
+# Votes
+
+
+def uncompared(machine):
+    return type("Wallet", (machine,), {"has_reproducible_snapshots": False})
+
+
+@in_memory_and_on_disk
+@pytest.mark.parametrize("kind", [uncompared, lambda machine: machine], ids=["", "reproducible"])
+async def test_an_outvoted_host_loads_a_snapshot_at_the_index_of_the_vote(
+    start, monkeypatch, survives, kind
+):
+    monkeypatch.setattr(Disputes, "_publish", AsyncMock())  # so that no entry follows the vote
+    right = [await start(name, kind(wallet(1, survives))) for name in "ab"]
+    wrong = await start("c", kind(edited(survives)))
+    await right[0].propose(b"5000")
+    with pytest.raises(StateDivergenceError, match="The majority publishes"):
+        await wrong.wait_stopped()
+
+    await right[0].take_snapshot()
+    await settled(right[1], 1)
+    assert await published(right[0]) == [1]
+
+    assert await total(await start("c", kind(wallet(1, survives)))) == 5000
+
+
+@in_memory_and_on_disk
+async def test_a_snapshot_from_before_a_tie_does_not_replace_the_other_state(start, survives):
+    right = await start("a", uncompared(wallet(1, survives)))
+    wrong = await start("b", uncompared(edited(survives)))
+    await right.propose(b"5000")
+    async with core_of(right).manager.snapshotting:
+        await wrong.take_snapshot()
+    assert await published(wrong) == [1]
+    for node in right, wrong:
+        with pytest.raises(StateDivergenceError, match="No answer has a majority"):
+            await node.wait_stopped()
+
+    with pytest.raises(StateDivergenceError) as refusal:
+        await start("a", uncompared(wallet(1, survives)))
+    accepted = accepted_index(refusal.value)
+
+    assert await total(await start("a", uncompared(wallet(1, survives)), accept=accepted)) == 5000

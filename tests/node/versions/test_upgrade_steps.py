@@ -140,6 +140,12 @@ async def old_host(host, name="old", machine=None, role=SERVICE):
     return node
 
 
+async def old_client(host, **members):
+    """Start a temporary node of version 1, which publishes no snapshot before a version entry."""
+    await crash(await host("service", in_memory(1)))
+    return await old_host(host, machine=in_memory(1, **members), role=TOOL)
+
+
 def never_replaying():
     """Return a version 2 that fails on any command of version 1."""
 
@@ -179,18 +185,13 @@ async def test_the_snapshot_of_an_old_host_that_stops_meanwhile_is_loaded(host, 
     assert await total(await host("new", never_replaying())) == 5000
 
 
-async def test_after_a_failed_rehearsal_the_version_entry_precedes_any_replay(host):
-    async def save(self, *arguments):
-        if not await core_of(old).log.version_entries():
-            raise SnapshotError("no room")
-        return await Wallet.generate_snapshot_data(self, *arguments)
+async def test_a_failed_rehearsal_leaves_no_version_entry(host):
+    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
 
-    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
+    with pytest.raises(SnapshotError, match="could try its load"):
+        await host("new", never_replaying())
 
-    new = await host("new", never_replaying())
-
-    assert await total(new) == 5000
-    assert await core_of(new).log.version_entries() == {1: Change("wallet/1", "wallet/2")}
+    assert await core_of(old).log.version_entries() == {}
 
 
 async def test_a_replayed_state_gives_way_to_an_old_host_that_comes_back(host, monkeypatch):
@@ -329,7 +330,7 @@ async def test_a_refused_version_entry_fails_the_start(host, monkeypatch):
     refused = []
     real_append = SharedLog.append
     monkeypatch.setattr(SharedLog, "append", append)
-    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+    old = await old_client(host)
 
     with pytest.raises(CommitLogError, match="the store is full"):
         await host("new", in_memory(2))
@@ -440,7 +441,7 @@ async def test_busy_old_hosts_are_asked_for_only_one_rehearsal(host, monkeypatch
 async def test_a_replay_of_several_chunks_looks_for_old_hosts_once(
     host, calls_of, appended, is_old_alive
 ):
-    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+    old = await old_client(host, generate_snapshot_data=fail_to_save)
     with pytest.raises(SnapshotError):
         await old.take_snapshot()  # its snapshot mark ends a chunk
     await old.propose(b"1")
@@ -476,8 +477,6 @@ async def test_slow_new_hosts_share_one_rehearsal_and_one_version_entry(
     host, calls_of, appended, new_hosts
 ):
     async def save(self, *arguments):
-        if not await core_of(old).log.version_entries():
-            raise SnapshotError("no room")
         await may_finish.wait()
         return await Wallet.generate_snapshot_data(self, *arguments)
 
@@ -486,7 +485,7 @@ async def test_slow_new_hosts_share_one_rehearsal_and_one_version_entry(
         return await Wallet.apply_chunk(self, chunk)
 
     may_finish = asyncio.Event()
-    old = await old_host(host, machine=in_memory(1, generate_snapshot_data=save))
+    await old_client(host, generate_snapshot_data=save)
     rehearsals = calls_of("ask_for_snapshot")
     waiting = calls_of("wait_for_handover")
     starts = []
@@ -548,7 +547,7 @@ async def test_a_log_without_a_named_version_gets_the_old_one_before_the_entry(h
     with monkeypatch.context() as as_release_0_4:
         as_release_0_4.setattr(SharedLog, "name_version", name_nothing)
         await crash(await host("new", in_memory(1)))
-        await old_host(host, machine=in_memory(1, generate_snapshot_data=fail_to_save))
+        await old_client(host, generate_snapshot_data=fail_to_save)
 
     new = await host("new", in_memory(2, accepts=lambda *_: True))
 
