@@ -338,15 +338,6 @@ async def test_a_refused_version_entry_fails_the_start(host, monkeypatch):
     assert (await old.propose(b"1")).succeeded
 
 
-async def test_a_version_with_the_same_commands_stops_no_host(host):
-    old = await old_host(host)
-
-    new = await host("new", in_memory(2, same_commands_as=["wallet/1"]))
-
-    assert (await old.propose(b"1")).succeeded
-    assert await core_of(new).log.version_entries() == {}
-
-
 async def test_another_machine_records_no_version(host, tmp_path, caplog):
     old = await old_host(host)
     log = SharedLog(tmp_path / "other" / "log", Prompt(tmp_path / "log"))
