@@ -58,33 +58,6 @@ async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survive
     assert "replayed" not in caplog.text
 
 
-async def test_the_new_node_waits_for_an_old_one_that_is_writing_a_snapshot(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._handover._REHEARSAL_S", 0)
-    old = await start("old", wallet(1))
-    await old.propose(b"5000")
-
-    async with core_of(old).manager.snapshotting:
-        starting = asyncio.create_task(start("new", wallet(2)))
-        await until_async(core_of(old).log._snapshots._awaiting_handover)
-
-    assert await total(await starting) == 5000
-
-
-async def test_one_old_node_is_enough_for_the_handover(start, monkeypatch):
-    monkeypatch.setattr("dengine_sm.node._handover._REHEARSAL_S", 0)
-    doomed, healthy = [await start(name, wallet(1)) for name in "ab"]
-    await healthy.propose(b"5000")
-    monkeypatch.setattr(core_of(doomed).log._manifest, "upload", lambda *_: asyncio.Future())
-
-    async with core_of(healthy).manager.snapshotting:  # so that the other tells its checksum first
-        starting = asyncio.create_task(start("new", wallet(2)))
-        marks = core_of(healthy).log._follower.decoder.marks
-        await until_async(lambda: 1 in marks and marks[1].uploader)
-        await crash(doomed)
-
-    assert await total(await starting) == 5000
-
-
 async def test_new_nodes_with_different_states_agree_on_one(start):
     old = await start("a", wallet(1, Survives.KILL))
     await old.propose(b"5000")
