@@ -15,7 +15,6 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 
 from dengine_sm._base.concurrency.ticks import until_tick
-from dengine_sm._base.defaults import is_given
 from dengine_sm.log._answer_comparison import AnswerComparison, Told
 from dengine_sm.log._answer_votes import Vote, Votes
 from dengine_sm.log._appender import Appender
@@ -129,8 +128,8 @@ class AnswerExchange:
         await self._follower.tell(pack_votes([own, *disputed]))
 
     def name_host(self, name: str) -> None:
-        """Let disputes call this host by its `[node] name`, unless that is everyone's default."""
-        self._membership.host_name = name if is_given(name) else ""
+        """Let disputes call this host by its `[node] name`."""
+        self._membership.host_name = name
 
     @property
     def host_names(self) -> Mapping[str, str]:
