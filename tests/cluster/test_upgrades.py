@@ -78,6 +78,7 @@ class App(Rules, SimpleStateMachine):
 class App(Rules, BaseStateMachine):
     __init__, handle_query = BaseStateMachine.__init__, Rules.query
     last = None
+    entry = property(lambda self: self._entry)
 
     def start(self):
         self.rows, self.last = [], LogId(0, 0)
@@ -93,7 +94,7 @@ class App(Rules, BaseStateMachine):
     async def apply_chunk(self, chunk):
         results = []
         for entry in chunk:
-            self.entry = entry
+            self._entry = entry
             try:
                 value = self.apply(entry.data) if entry.data else None
                 results.append(ApplyResult(entry.index, Outcome.APPLIED, value))
