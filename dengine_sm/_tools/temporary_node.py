@@ -34,7 +34,7 @@ from dengine_sm.errors import DEngineError
 from dengine_sm.node import Node, NodeBuilder
 from dengine_sm.node._backup.ownership import read_note
 from dengine_sm.node._internal import build_as, core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._start.downtime import count_downtime
 from dengine_sm.plugins._loader.source import MachineSource
 
@@ -113,5 +113,5 @@ async def temporary_node_in_place(config: NodeConfig, machine: Any) -> AsyncIter
 
 
 def _build(config: NodeConfig, source: MachineSource, original: Path | None = None) -> Node:
-    role = Role(is_temporary=True, original=original)
+    role = Role(purpose=Purpose.TEMPORARY, original=original)
     return build_as(role, NodeBuilder(config), source)

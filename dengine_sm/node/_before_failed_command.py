@@ -17,7 +17,7 @@ from dengine_sm.log._version_entries import split_by_version
 from dengine_sm.log.contract import Committed
 from dengine_sm.node._commands.remedy import search_answer
 from dengine_sm.node._replay_guard import ReplayGuard
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._state import chunks
 from dengine_sm.node._state.custom_parts import CustomParts
@@ -39,7 +39,7 @@ async def save_before(
     The applier has to have ended, and the log has to be open.
     """
     custom = manager.custom
-    is_host = not (role.is_temporary or role.is_trial)
+    is_host = role.purpose is Purpose.HOST
     if custom is None or not is_host or not _has_state_to_save(custom, manager):
         return
 

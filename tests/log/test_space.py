@@ -18,7 +18,7 @@ from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Place, Space, StoreFullError
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -130,7 +130,7 @@ async def test_a_refused_snapshot_drops_no_records(start, history):
         (False, {"history": HistorySection(0, 1000), "snapshot": SnapshotSection(1)}, [5, 4]),
         (False, {"history": HistorySection(0, "200MiB")}, [5, 4, 3]),
         (False, {"history": LOWER, "machine": wallet(1)}, ALL),
-        (False, {"role": Role(is_temporary=True)}, ALL),
+        (False, {"role": Role(purpose=Purpose.TEMPORARY)}, ALL),
         (True, {}, ALL),
         (True, {"role": Role(new_history=lambda: LOWER)}, [5, 4]),
     ],

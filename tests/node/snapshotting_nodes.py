@@ -9,7 +9,7 @@ from support.wallets import crash, node_of
 
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 
 FOR_EVER_S = 3600
 
@@ -33,7 +33,7 @@ async def start(tmp_path):
     async def start(name, machine, *, is_shared=True, is_temporary=False, serves=False, **sections):
         store = Prompt(tmp_path / "log")
         log = SharedLog(tmp_path / name / "log", store, timeout_s=FOR_EVER_S)
-        role = Role(is_temporary=is_temporary, is_service=serves)
+        role = Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST, is_service=serves)
         node = node_of(machine, tmp_path / name, log if is_shared else "embedded", role, **sections)
         stack.push_async_callback(crash, node)
         await node.start()

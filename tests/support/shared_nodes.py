@@ -12,7 +12,7 @@ from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from support.applications import builder
 
 
@@ -28,7 +28,8 @@ class Cluster:
         log = SharedLog(data_dir / "log", self._store(self.directory / "log.db"), timeout_s=10)
         building = builder(machine, data_dir).commit_log(log)
         node = build_as(
-            Role(is_temporary=is_temporary), building.clock(clock) if clock else building
+            Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST),
+            building.clock(clock) if clock else building,
         )
         await node.start()
         self.nodes.append(node)

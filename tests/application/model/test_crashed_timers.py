@@ -25,7 +25,7 @@ from dengine_sm.application.failures import CommandFailed
 from dengine_sm.cli import _tasks_timers
 from dengine_sm.contract import ApplyResult, Outcome
 from dengine_sm.node._internal import build_as
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.storage._overlay import Overlay
 
 errors = {}
@@ -345,7 +345,9 @@ async def test_a_crashed_timer_needs_its_version_until_it_has_run(tmp_path):
         await node.execute(code.NewShop.remind)
         assert (await node.describe_machine())["oldest_needed"] == 1
 
-    temporary = build_as(Role(is_temporary=True), builder(code.NewShop, tmp_path).clock(clock))
+    temporary = build_as(
+        Role(purpose=Purpose.TEMPORARY), builder(code.NewShop, tmp_path).clock(clock)
+    )
     async with temporary:
         assert await order(temporary, "retry", 1) == ""
         assert (await temporary.describe_machine())["oldest_needed"] == 1

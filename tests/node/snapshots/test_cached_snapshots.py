@@ -17,7 +17,7 @@ from dengine_sm.config import HistorySection, NodeConfig, NodeSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._snapshots.retention import Purger
 from dengine_sm.node._state.data_directory import DataDirectory
 from dengine_sm.node._state.rebuild import trim_snapshots
@@ -50,7 +50,7 @@ def node_in(directory, machine="memory", *, log="log", is_temporary=False, histo
     config = NodeConfig(node=NodeSection(data_dir=directory), history=history)
     shared = SharedLog(directory / "log", VirtualStore(log))
     builder = NodeBuilder(config).state_machine(machine).commit_log(shared)
-    return build_as(Role(is_temporary=is_temporary), builder)
+    return build_as(Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST), builder)
 
 
 def indexes_in(directory):

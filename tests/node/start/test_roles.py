@@ -26,15 +26,15 @@ from dengine_sm._base.system.clock import ManualClock
 from dengine_sm.application._node_side.commit_loop import Evaluator
 from dengine_sm.config import NodeSection
 from dengine_sm.node._internal import build_as, core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._state import noted_options
 from dengine_sm.plugins._loader.options import SetOptions
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 SERVICE = Role()
-TOOL = Role(is_temporary=True)
-TRIAL = Role(is_trial=True)
+TOOL = Role(purpose=Purpose.TEMPORARY)
+TRIAL = Role(purpose=Purpose.TRIAL)
 
 sent = []
 
@@ -273,7 +273,7 @@ async def test_a_copy_compares_its_replay_with_the_answers_of_the_original(tmp_p
         await node.propose(b"1")
     shutil.copytree(tmp_path / "original", tmp_path / "copy", ignore=shutil.ignore_patterns(".*"))
     edited = watched(1, Survives.NOTHING, accepts=lambda *_: False)
-    role = Role(is_temporary=True, original=tmp_path / "original")
+    role = Role(purpose=Purpose.TEMPORARY, original=tmp_path / "original")
 
     with pytest.raises(StateDivergenceError, match="at log index 1 "):
         await quick_node(edited, tmp_path / "copy", role).start()

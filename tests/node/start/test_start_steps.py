@@ -39,7 +39,7 @@ from dengine_sm.log._embedded.writer import FileLog
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import Space
 from dengine_sm.node._internal import build_as, core_of, machine_of
-from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._role import DEFAULT_ROLE, Purpose, Role
 from dengine_sm.node._state.data_directory import DataDirectory
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -249,7 +249,9 @@ async def test_a_machine_with_another_decimal_context_is_reported(tmp_path, capl
         def load(self, path):
             pass
 
-    async with node_of(Rounding, tmp_path, role=Role(is_temporary=is_tool)) as node:
+    async with node_of(
+        Rounding, tmp_path, role=Role(purpose=Purpose.TEMPORARY if is_tool else Purpose.HOST)
+    ) as node:
         await node.propose(b"1")
 
     assert ("it has prec=5" in caplog.text) != is_tool
@@ -316,7 +318,7 @@ async def test_a_process_refuses_another_log_than_the_one_that_it_knows(tmp_path
 
 @pytest.mark.parametrize("is_temporary", [False, True])
 async def test_a_service_at_a_url_names_its_format_in_the_log(tmp_path, caplog, is_temporary):
-    role = Role(is_temporary=is_temporary)
+    role = Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST)
 
     async with node_at_url(tmp_path, "a", backend_of("memory"), role=role) as node:
         await core_of(node).log.read_barrier()

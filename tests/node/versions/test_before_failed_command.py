@@ -10,7 +10,7 @@ from support.wallets import Wallet, crash, node_of, total, wallet
 from dengine_sm import DEngineError, StateDivergenceError, Survives
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.snapshots import SnapshotStore
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -149,6 +149,6 @@ async def test_a_new_version_saves_nothing(place):
 async def test_a_client_saves_nothing(place):
     await place.fail_after(Till, b"100")
 
-    await place.fail_to_start(Till, role=Role(is_temporary=True))
+    await place.fail_to_start(Till, role=Role(purpose=Purpose.TEMPORARY))
 
     assert place.saved() == []

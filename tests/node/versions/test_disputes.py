@@ -18,14 +18,14 @@ from dengine_sm.log._answer_votes import winner_of
 from dengine_sm.log._records import Position, RecordDecoder, pack_commands, pack_votes
 from dengine_sm.log.store import Record, StoreUnavailableError
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._state.data_directory import DIVERGED
 from dengine_sm.node._versions import refusals
 from dengine_sm.node._versions.state_answers import STATE_ANSWERS
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
-CLIENT = Role(is_temporary=True)
+CLIENT = Role(purpose=Purpose.TEMPORARY)
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
 

@@ -12,7 +12,7 @@ from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
 from dengine_sm.errors import ConfigError, UpgradeRequiredError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
 both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
@@ -23,7 +23,12 @@ async def start(tmp_path):
 
     async def start(name, machine, *, is_temporary=False):
         log = SharedLog(tmp_path / name / "log", VirtualStore(tmp_path / "log"))
-        node = node_of(machine, tmp_path / name, log, Role(is_temporary=is_temporary))
+        node = node_of(
+            machine,
+            tmp_path / name,
+            log,
+            Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST),
+        )
         stack.push_async_callback(crash, node)  # which is faster than a stop
         await node.start()
         return node

@@ -23,13 +23,13 @@ from dengine_sm.log._records import Activity, Duty
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.session_request import request_for
 from dengine_sm.node._internal import core_of
-from dengine_sm.node._role import DEFAULT_ROLE, Role
+from dengine_sm.node._role import DEFAULT_ROLE, Purpose, Role
 from dengine_sm.node._versions.hosts import HostVersions
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 
-CLIENT = Role(is_temporary=True)
+CLIENT = Role(purpose=Purpose.TEMPORARY)
 GRACE_S = 60
 
 

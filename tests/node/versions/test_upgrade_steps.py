@@ -28,12 +28,12 @@ from dengine_sm.log.contract import Batch
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.proposer import Proposer
 from dengine_sm.node._internal import core_of, machine_of
-from dengine_sm.node._role import Role
+from dengine_sm.node._role import Purpose, Role
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
 SERVICE = Role()
-TOOL = Role(is_temporary=True)
+TOOL = Role(purpose=Purpose.TEMPORARY)
 
 
 def in_memory(version, **members):
