@@ -21,6 +21,8 @@ from dengine_sm.node._readiness import why_not_ready
 
 _FAULTY_S = 30
 """For how long new faults and calls begin."""
+_SWITCH_S = 60 + 10
+"""The grace before a switch, and the time in which the last old host is still seen."""
 
 
 async def run_with_faults(workload_class, cluster):
@@ -212,6 +214,10 @@ async def _recover(cluster):
         if host.service.is_gone:
             host.wipe()
     await asyncio.gather(*map(_check_recovery, cluster.hosts))
+
+    async with _within(_SWITCH_S, Promise.SWITCHES):
+        while any(host.service.awaits_switch for host in cluster.hosts):
+            await asyncio.sleep(1)
 
 
 async def _check_recovery(host):
