@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping
 import attrs
 
 from dengine_sm._base.format_names import is_older
+from dengine_sm.log._local_metadata import shown_names
 from dengine_sm.log._records import Activity, Duty
 
 _DAEMONIC = "daemonic: "
@@ -84,4 +85,15 @@ class HostVersions:
             node
             for node, other in self.hosts.items()
             if other != version and (other == self.log_version or not is_older(version, other))
+        }
+
+    def describe(self, host_names: Mapping[str, str]) -> dict[str, object]:
+        """Return `shared_log.versions` of a status, given the `[node] name` of each node."""
+        names = shown_names(self.hosts, host_names)
+        hosts = {names[node]: version or None for node, version in self.hosts.items()}
+        return {
+            "log": self.log_version,
+            "hosts": dict(sorted(hosts.items())),
+            "switch_to": self.next_version,
+            "held_up_by": sorted(names[node] for node in self.holding_up),
         }

@@ -173,10 +173,10 @@ async def test_a_forgotten_old_host_holds_the_switch_up_and_takes_the_snapshots(
         switch = core_of(node).upgrade.switch
         assert switch.seen == HostVersions("till/1", {old_name: "till/1", new_name: "till/2"})
         assert (switch.seen.next_version, switch.seen.holding_up) == ("till/2", {old_name})
-        assert switch.waited_s == pytest.approx(2 * GRACE_S, abs=5)
+        assert switch.is_awaited
 
     await new.stop()
-    await until_async(lambda: core_of(old).upgrade.switch.waited_s == 0)
+    await until_async(lambda: not core_of(old).upgrade.switch.is_awaited)
 
 
 @pytest.mark.parametrize("is_reproducible", [False, True])

@@ -1,0 +1,92 @@
+"""An operator sees the versions of a cluster, and which hosts hold its switch up."""
+
+import asyncio
+import json
+import urllib.request
+from contextlib import asynccontextmanager
+
+import pytest
+from support.browser import page_in_browser
+from support.cli import cli
+from support.tills import Till, WithReset
+from support.urls import url as url
+
+from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm.config import LogSection, NodeSection
+from dengine_sm.server import NodeServer
+
+WAITING = {
+    "log": "till/1",
+    "hosts": {"<b>old": "till/1", "new": "till/2"},
+    "switch_to": "till/2",
+    "held_up_by": ["<b>old"],
+}
+
+
+@pytest.fixture
+def host(url, tmp_path):
+    @asynccontextmanager
+    async def host(name, machine):
+        section = NodeSection(name=name, data_dir=tmp_path / machine.__name__)
+        config = NodeConfig(node=section, log=LogSection(url=url))
+        async with (
+            NodeBuilder(config).state_machine(machine).build() as node,
+            NodeServer(node, listen="127.0.0.1:0") as server,
+        ):
+            await node.propose(b"5")
+            yield server.address
+
+    return host
+
+
+async def versions_at(target):
+    result = await asyncio.to_thread(cli, "status", "--json", "--target", target)
+    return json.loads(result.stdout)["shared_log"]["versions"]
+
+
+async def until_metric(address, expected):
+    def scrape():
+        with urllib.request.urlopen(f"http://{address}/metrics") as response:
+            return response.read().decode()
+
+    async with asyncio.timeout(60):
+        while f"\ndengine_sm_switch_awaited {expected}\n" not in await asyncio.to_thread(scrape):
+            await asyncio.sleep(0.05)
+
+
+async def until_versions(target, expected):
+    """Wait, because a host announces its version with a record that others read later."""
+    async with asyncio.timeout(60):
+        while await versions_at(target) != expected:
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.slow
+async def test_the_status_and_the_metric_follow_an_upgrade(host, url):
+    async with host("<b>old", Till) as old:
+        await until_metric(old, 0.0)
+        async with host("new", WithReset) as new:
+            for target in (old, new, url):
+                await until_versions(target, WAITING)
+            for address in (old, new):
+                await until_metric(address, 1.0)
+
+        await until_metric(old, 0.0)
+
+    async with host("new", WithReset) as new:
+        switched = {"log": "till/2", "hosts": {"new": "till/2"}}
+        for target in (new, url):
+            await until_versions(target, {**switched, "switch_to": None, "held_up_by": []})
+        await until_metric(new, 0.0)
+
+
+@pytest.mark.slow
+async def test_the_status_page_names_the_old_host(host, tmp_path):
+    async with host("<b>old", Till), host("new", WithReset) as new:
+        await until_versions(new, WAITING)
+        page = await page_in_browser(f"http://{new}/", tmp_path)
+
+    assert "The switch to till/2 is waiting" in page
+    assert "These hosts hold it up: &lt;b&gt;old" in page
+    assert "<td>The log</td><td>till/1</td>" in page
+    assert "<td>new</td><td>till/2</td>" in page
