@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import functools
 import gc
+import heapq
 import io
 import json
 import pickle
@@ -393,6 +394,79 @@ async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
 
     assert (before, adapter.next_deadline()) == (50, None)
     adapter.stop()
+
+
+class Reminders(Notes):
+    """Takes each deadline once, so any further call of `next_deadline` loses one."""
+
+    def next_deadline(self):
+        return heapq.heappop(self.calls) if self.calls else None
+
+
+class Reminding:
+    def apply(self, command):
+        if command == b"take":
+            self.next_deadline()
+        elif command:
+            heapq.heappush(self.calls, int(command))
+
+
+@pytest.mark.parametrize("define", [lambda cls: cls, attrs.define(init=False)])
+async def test_a_deadline_that_the_class_itself_uses_is_the_authors(tmp_path, define):
+    @define
+    class Mine(Reminding, Reminders):
+        pass
+
+    assert await live_through(Mine, tmp_path, b"3", b"1", b"2", b"take") == {"calls": [2, 3]}
+
+
+def test_a_mention_does_not_take_a_deadline_from_the_node(tmp_path):
+    class Timed(Dispatching):
+        """The node calls self.next_deadline()."""
+
+        def next_deadline(self):
+            return 50
+
+    class Later(Timed):
+        def next_deadline(self):
+            return super().next_deadline() + 1
+
+    (adapter := Later(tmp_path)).start()
+
+    assert adapter.next_deadline() == 51
+    adapter.stop()
+
+
+def test_a_marked_deadline_is_the_nodes_although_the_class_uses_it(tmp_path):
+    class Mine(Reminding, Notes):
+        @override
+        def next_deadline(self):
+            return 50
+
+    (adapter := Mine(tmp_path)).start()
+
+    assert adapter.next_deadline() == 50
+    adapter.stop()
+
+
+@pytest.mark.parametrize(
+    ("name", "way"),
+    [
+        ("last_applied", "use self.entry.index"),
+        ("handle_query", "call self.query"),
+        ("flush", "remove the call"),
+        ("typo", None),
+    ],
+)
+async def test_a_call_of_a_method_that_only_the_adapter_has_names_the_way(tmp_path, name, way):
+    (machine := Dispatching(tmp_path)).start()
+
+    with pytest.raises(AttributeError) as raised:
+        await machine.apply_chunk([Entry(1, 1, 0, 0, name.encode())])
+    machine.stop()
+
+    advice = [note for note in raised.value.__notes__ if "does not inherit" in note]
+    assert [way in note for note in advice] == ([True] if way else [])
 
 
 def test_a_marked_deadline_and_its_times_are_passed_on_as_they_are(tmp_path):
