@@ -112,6 +112,10 @@ class StoreSpace:
         empty list if there was none. `needs_snapshot` is true until a newer snapshot is published.
         """
 
+    def advise_with(self, remedy: Callable[[], str]) -> None:
+        """Set a function whose result, unless empty, is the advice in a full store's error."""
+        self._client.special_remedy = remedy
+
     @property
     def needs_snapshot(self) -> bool:
         """Whether the store refuses records, and a new snapshot would let it delete some."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 import re
+import secrets
 from collections.abc import Iterator
 from contextlib import suppress
 from enum import Enum, auto
@@ -147,6 +148,11 @@ class SnapshotStore:
             remove_directory(path)
             path.mkdir()
         return path
+
+    def new_scratch(self) -> Path:
+        """Return an empty directory that no other caller gets, and that the next start deletes."""
+        # The name is that of an unfinished snapshot, so that earlier releases delete it too.
+        return self.new_directory(f"{0:020d}-{secrets.randbits(63):020d}")
 
     def stage(self, directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> _Staged:
         """Move a written snapshot into this store without verifying it.

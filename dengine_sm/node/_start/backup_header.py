@@ -14,9 +14,9 @@ from dengine_sm.snapshots._header import BackupHeader, pack_header
 
 
 async def header_for_backup(core: NodeCore, snapshot: PublishedSnapshot) -> bytes:
-    """Return the bytes with which the backup of a snapshot that the node has just taken begins."""
+    """Return the bytes with which the backup of a recent snapshot begins."""
     header = BackupHeader(
-        options=options_for_backup(core),
+        options=options_for_backup(core, snapshot.metadata.format),
         elapsed_ms=await _elapsed_at(core, snapshot.metadata.last_included.index),
         retention=_retention(core),
     )
