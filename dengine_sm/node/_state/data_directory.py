@@ -14,6 +14,7 @@ STATES         the state directories that a node created; it deletes no others
 .options       which options of a plugin were set; see `noted_options.py`
 .earlier-options   which were set before; see `node/_backup/earlier_options.py`
 .elapsed       a custom machine's elapsed time at the last start or stop; see `log/_elapsed.py`
+.conversion    exists during a handover; see `unpublished_conversion.py`
 .last-copy     keeps a cache from expiring; see `_start/cache_expiry.py`
 .connect/      has the retention; see `log/_stored_retention.py`
 state-<n>/     private to the state machine
@@ -91,6 +92,8 @@ _RESTORING = "RESTORING"
 OPTIONS = ".options"
 DIVERGED = ".diverged"
 """The name of the file that records a diverged state."""
+CONVERSION = ".conversion"
+"""The name of the file that marks a state as an unpublished conversion."""
 LAST_COPY = ".last-copy"
 """The name of an empty file in a cache whose last node has found data missing on the servers."""
 _NO_PLACE = "", 0, 0
@@ -175,7 +178,7 @@ class DataDirectory:
             # This is decided under the lock, because another node may have filled the directory.
             self.is_new = self.is_empty()
             if self.is_new:  # `rm -r DATA/*` skips names that begin with a dot
-                for name in (OPTIONS, earlier_options.FILE, ELAPSED):
+                for name in (OPTIONS, earlier_options.FILE, ELAPSED, CONVERSION):
                     (self.path / name).unlink(missing_ok=True)
 
             has_run = self.states() or (self.path / "CLUSTER_ID").exists()
