@@ -14,9 +14,6 @@ from dengine_sm.conformance._commands.times import DAY_MS, shown_duration
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._harness.history import Step
 from dengine_sm.conformance._life import twin
-from dengine_sm.conformance._search.counting_lines import _unlisted
-from dengine_sm.conformance._search.never_ran import sections
-from dengine_sm.conformance._subject.probes import Probes
 from dengine_sm.conformance._subject.source import source_of
 from dengine_sm.conformance._subject.subject import Subject
 
@@ -61,33 +58,12 @@ def test_a_summary_leaves_out_what_the_json_keeps(tmp_path):
 
     output = run(f"dengine-sm conformance lamp:Lamp {options}", tmp_path).stdout
 
-    assert re.findall("never accepted: b'(.*?)'", output) == ["repair later"]
+    assert {*re.findall("never accepted: b'(.*?)'", output)} == {*examples[1:]}
     assert re.findall(r"lamp.py:\d+: (.*)", output) == ['raise ValueError("extended")']
     assert re.search(r"early in a long log, [\d,]+ entries/s; at its end, [\d,]+ entries/s", output)
 
     report = json.loads((tmp_path / "report.json").read_text())
     assert (len(report["exercised"]["never_accepted"]), len(report["never_ran"])) == (3, 2)
-
-
-class Undoes:
-    def write(self, file):
-        try:
-            file.write()
-        except OSError:
-            file.truncate()
-
-
-def test_an_except_body_is_listed_if_it_never_ran_but_not_for_missing_a_kill():
-    probes = Probes([Undoes])
-    _, write, truncate = probes.never_ran()
-
-    def listed(unreached):
-        report = {"statements": unreached, "faults": {"kill": [write, truncate]}}
-        found = sections([report | _unlisted(probes.code)])
-        return [[line.rpartition(" ")[2] for line in lines] for _, lines in found]
-
-    assert listed([]) == [[], ["file.write()"]]
-    assert listed([truncate]) == [["file.truncate()"], ["file.write()"]]
 
 
 class LoadsNoStep(SimpleStateMachine):

@@ -5,14 +5,12 @@ from __future__ import annotations
 import importlib
 import json
 import re
-import shutil
 import sys
-from pathlib import Path
 
 import pytest
 from conformance.command_lines import run
 
-from dengine_sm.conformance._search.never_ran import never_met, never_ran, summary_lines
+from dengine_sm.conformance._search.never_ran import never_ran, summary_lines
 from dengine_sm.conformance._subject.probes import Probes
 
 COUNTER = """
@@ -85,58 +83,6 @@ class TestCounter(StateMachineTests):
         return Counter
 """
 EXPECTED = ["counter.py:17-18: self.total = 0  # never", "rules.py:6: return 0  # never"]
-LATE = """
-from segments import SegmentEngine
-
-TRACED = []
-
-def traced(function):
-    TRACED.append(function)
-    return function
-
-class Late(SegmentEngine):
-    @traced
-    def write(self, rows):
-        if len(rows) == 3000:  # only the kills during large writes reach this
-            self.roll_over()
-        if None in rows:
-            self.log.close()
-        super().write(rows)
-
-    def roll_over(self):
-        self.log.flush()  # late
-
-    def get_many(self, keys):
-        values = super().get_many(keys)
-        return values
-"""
-PARTS = """
-import pytest
-from dengine_sm import Survives
-from dengine_sm.conformance._checks.crash import crash_after_last_command
-from dengine_sm.conformance._engine.faults import kill_during_writes
-from dengine_sm.conformance._subject.trial import check
-from dengine_sm.conformance._suite import Fixtures
-from dengine_sm.kv import KeyValueStateMachine
-from late import Late
-
-class TestLate(Fixtures):
-    survives = Survives.POWER_LOSS
-
-    @pytest.fixture
-    def open_state_machine(self):
-        return lambda directory: KeyValueStateMachine(directory, Late(directory))
-
-    @check("a kill")
-    def test_kill(self, trial):
-        kill_during_writes(trial)
-
-    @check("a power failure")
-    def test_power(self, trial):
-        with trial.case([[(b"", 0)]] * 2) as case:
-            case.open_engine().get_many([b"a"])
-            crash_after_last_command(Survives.POWER_LOSS, case)
-"""
 FORMS = '''
 import enum, functools
 
@@ -220,36 +166,6 @@ def test_a_suite_names_them_for_an_engine_too_and_joins_its_workers(project):
 
     assert listed(output, "TestCounter") == EXPECTED
     assert listed(output, "TestEngine") == ["test_mine.py:11: raise TypeError  # never"]
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="power failures need strace")
-@pytest.mark.parametrize("flags", ["", pytest.param("-n 2", marks=pytest.mark.exhaustive)])
-def test_a_pass_names_a_write_that_met_a_kill_but_no_power_failure(flags, tmp_path):
-    # Only the first four places get a line of their own, in the order of their files' paths.
-    shutil.copy(Path(__file__).with_name("segments.py"), tmp_path)
-    (tmp_path / "late.py").write_text(LATE)
-    (tmp_path / "test_late.py").write_text(PARTS)
-
-    output = run(f"pytest {flags} -o pythonpath={Path(__file__).parents[1]}", tmp_path).stdout
-
-    assert "never met a kill" not in output
-    missed = listed(output.partition("never met a power failure")[2], "TestLate")
-    assert [place for place in missed if place.startswith("late.py")] == [
-        "late.py:14: self.roll_over()",
-        "late.py:20: self.log.flush()  # late",
-    ]
-
-
-def test_a_write_is_named_if_any_worker_has_run_it_and_none_before_the_fault():
-    unreached, missed, met = (["/a.py", line, line, "save()"] for line in (2, 4, 6))
-    reports = [
-        {"statements": [unreached, missed, met], "faults": {"kill": [unreached, missed, met]}},
-        {"statements": [unreached, missed], "faults": {"kill": [unreached, missed]}},
-        {"statements": [unreached], "faults": {}},
-    ]
-
-    assert never_met(reports) == {"kill": never_ran([[missed]])}
 
 
 @pytest.fixture

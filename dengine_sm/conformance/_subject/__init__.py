@@ -25,5 +25,4 @@ source.py              the lines of the plugin's source code that a finding poin
 tally.py               counts what a run has exercised
 authors_code.py        the classes, functions and constants that the plugin consists of
 probes.py              counts the statements of that code, in every thread and process of a run
-writing_code.py        finds the author's statements that may write state
 """
