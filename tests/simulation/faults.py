@@ -24,10 +24,10 @@ def _a_while():
     return dice().choice([0.2, 2, 8, 15, 45]) * dice().uniform(0.6, 1)
 
 
-async def _host_at(cluster, moments):
+async def host_at(cluster, moments, limit_s=8):
     """Return the next host that reaches one of the moments; None if no host does so soon."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(8):
+        async with asyncio.timeout(limit_s):
             return await cluster.next_moment(moments)
     return None
 
@@ -67,7 +67,7 @@ async def refuse(host):
 
 async def break_off(host):
     """Lose the answer to an append, and keep the host from finding out what became of it."""
-    host = await _host_at(host.cluster, ["append"]) or host
+    host = await host_at(host.cluster, ["append"]) or host
     with host.trouble("loses an answer", loses_answers=True):
         await asyncio.sleep(0.1)
     await dice().choice([refuse, refuse, cut_off])(host)
@@ -196,6 +196,12 @@ async def kill_all(host):
         await kill(one)
 
 
+async def interrupt(host):
+    """Keep a host from completing the step that it has just begun."""
+    kinds = kill, kill, kill_all, cut_off, lose_answers, outage, pause, restart
+    await dice().choice(kinds)(host)
+
+
 async def set_clock(host):
     host.set_clock(dice().uniform(-25, 25))
     host.cluster.skews_s.append(host.skew_s)
@@ -269,7 +275,7 @@ async def purge_past(host):
             for _ in range(3):
                 await _take_snapshot(dice().choice(others))
 
-    if dice().random() < 0.6 and await _host_at(host.cluster, ["download"]) is host:
+    if dice().random() < 0.6 and await host_at(host.cluster, ["download"]) is host:
         await dice().choice([restart, restart, kill, cut_off, refuse])(host)
 
 
@@ -283,6 +289,10 @@ async def start_a_canary(host):
     await _install(host, host.cluster.workload.releases[-1])
 
 
+async def undo_a_canary(host):
+    await _install(host, host.cluster.workload.releases[0])
+
+
 async def interrupt_a_rollout(host):
     """Let an outage meet a canary, during its start or afterwards."""
     await start_a_canary(host)
@@ -293,7 +303,7 @@ async def interrupt_a_rollout(host):
 async def roll_back(host):
     await start_a_canary(host)
     await asyncio.sleep(_a_while() / 2)
-    await _install(host, host.cluster.workload.releases[0])
+    await undo_a_canary(host)
 
 
 async def deploy(host):
@@ -329,7 +339,7 @@ async def strike_at_random(cluster, kinds):
 async def strike_at_a_delicate_moment(cluster, kinds):
     """Wait a while for a host to start, stop or transfer something, and give it a fault then."""
     moments = _MOMENTS if dice().random() < 0.8 else ["append"]
-    if (host := await _host_at(cluster, moments)) is None:
+    if (host := await host_at(cluster, moments)) is None:
         return
     await asyncio.sleep(cluster.distance_s * dice().choice([2, 10, 50]) * dice().random())
     harmful = [one for one in kinds if one not in _OF_USERS]

@@ -9,7 +9,7 @@ from simulation.promises import Promise
 from simulation.workload import Workload, in_session
 from simulation.world import current, dice
 
-from dengine_sm import SimpleStateMachine
+from dengine_sm import Rejected, SimpleStateMachine
 from dengine_sm.node._versions.refusals import OutvotedError
 
 
@@ -24,6 +24,11 @@ class Lines(SimpleStateMachine):
     lines = ()
 
     def apply(self, command):
+        if current() and (workload := current().world.cluster.workload):
+            workload.note_entry(self.entry)
+
+        if command.startswith(b"add "):
+            raise Rejected("unknown command")
         if command.startswith(b"compute "):
             world.sleep(float(command.split()[1]))
         elif command == b"differ":
@@ -47,11 +52,6 @@ class Lines(SimpleStateMachine):
     def load(self, path):
         _compute()
         self.lines = json.loads(path.read_text())
-
-
-class NextLines(Lines):
-    snapshot_format = "lines/2"
-    readable_formats = same_commands_as = ("lines/1",)
 
 
 class DearerLines(Lines):
@@ -86,7 +86,6 @@ async def _lines_on(host):
 
 
 class Journal(Workload):
-    releases = Lines, NextLines
     store_bytes = 60_000
 
     def __init__(self, cluster):
@@ -96,6 +95,9 @@ class Journal(Workload):
         self._answers = {}
         """The acknowledged lines, by their positions."""
         self._longest = []
+
+    def note_entry(self, entry):
+        """Check an entry that a host applies."""
 
     async def step(self):
         async def propose(node):
@@ -162,7 +164,7 @@ class Upgrade(Journal):
     """The new release changes a rule, so its first host takes the state over from the old ones."""
 
     strains = faults.interrupt_a_rollout, faults.race_snapshots
-    stops_old_hosts = True
+    canary_share = 1
 
     def __init__(self, cluster):
         super().__init__(cluster)

@@ -33,6 +33,7 @@ class Promise(Enum):
     DEPLOY = "a rolling deploy takes effect, and keeps every value"
     NOT_LOCKED_OUT = "an outage locks out no host that reconnects within 10 s"
     HANDED_OVER = "a new rule replays no command while a host with the old rule can hand over"
+    ONE_SWITCH = "all hosts change to the new rules at one log index"
     SWITCHES = "the log switches a minute after the last old host has gone"
 
     KEY_KEPT = "an idempotency key gives the same answer until its retention has passed"

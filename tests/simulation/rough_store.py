@@ -10,6 +10,7 @@ from simulation.world import now
 
 from dengine_sm.errors import CommitLogError
 from dengine_sm.log._snapshot_manifest import _unpack
+from dengine_sm.log._version_entries import _CHANGE
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Space, StoreFullError, StoreUnavailableError
 
@@ -23,6 +24,10 @@ DROP_S = 3.0
 """The longest time after a fault in which a call that began during the fault can still fail."""
 
 
+def _is_version_entry(kind, data):
+    return kind == "log" and _CHANGE in data
+
+
 class DiskFullError(StoreFullError):
     is_of_records = False
 
@@ -34,6 +39,12 @@ class RoughServers(Servers):
     used_bytes = 0
     full_s = -math.inf
     """When they last refused a record for lack of room."""
+    has_version_entry = False
+
+    @property
+    def published_format(self):
+        published = _unpack(self.manifest[0])
+        return published[0].metadata.format if published else None
 
     @property
     def published_index(self):
@@ -52,6 +63,7 @@ class RoughServers(Servers):
             raise StoreFullError("the records have reached max_bytes")
         position = super().append(key, kind, data, after)
         self.used_bytes += size
+        self.has_version_entry |= _is_version_entry(kind, data)
         return position
 
     def arrive_late(self, *request):
@@ -135,6 +147,8 @@ class RoughStore(Store):
 
     async def append(self, key, kind, data, after):
         assert len(data) <= self.max_record_bytes
+        if _is_version_entry(kind, data):
+            self._tell("version entry")
         if kind == "log":
             self._tell("large append" if len(data) > 10_000 else "append")
         await self._require_room()

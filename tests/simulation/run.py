@@ -21,8 +21,6 @@ from dengine_sm.node._readiness import why_not_ready
 
 _FAULTY_S = 30
 """For how long new faults and calls begin."""
-_SWITCH_S = 60 + 10
-"""The grace before a switch, and the time in which the last old host is still seen."""
 
 
 async def run_with_faults(workload_class, cluster):
@@ -75,6 +73,12 @@ async def _work_under_faults(cluster):
             await asyncio.sleep(wait_s)
             await step()
 
+    async def call_until_done(rollout):
+        await asyncio.sleep(_FAULTY_S)
+        while not rollout.done():
+            await call_often()
+            await asyncio.sleep(dice().expovariate(1 / workload.pause_s))
+
     async def call_often():
         # A call that hangs must not keep the other hosts idle.
         await asyncio.wait([clients.create_task(workload.step())], timeout=3)
@@ -94,7 +98,8 @@ async def _work_under_faults(cluster):
         clients.create_task(repeat(partial(_ask_for_status, cluster), 5))
 
         async with asyncio.TaskGroup() as group:
-            group.create_task(_begin_rollout(cluster))
+            rollout = group.create_task(workload.roll_out(_FAULTY_S))
+            clients.create_task(call_until_done(rollout))
             for _ in range(2):
                 group.create_task(repeat(partial(faults.strike_at_random, cluster, kinds), 6))
             aimed = partial(faults.strike_at_a_delicate_moment, cluster, kinds)
@@ -114,13 +119,6 @@ async def _strain(cluster):
             await asyncio.sleep(dice().expovariate(1))
             group.create_task(workload.step())
     await asyncio.sleep(DROP_S)
-
-
-async def _begin_rollout(cluster):
-    """In half of the runs, let the faults meet two releases."""
-    if dice().random() < 0.5 or cluster.workload.stops_old_hosts:
-        await asyncio.sleep(dice().uniform(0, _FAULTY_S * 0.6))
-        await faults.start_a_canary(dice().choice(cluster.hosts))
 
 
 async def _ask_for_status(cluster):
@@ -174,7 +172,7 @@ async def _start(host):
         service = host.service
         cluster.note(f"{host.name} does not start: {exc!r}")
         if isinstance(exc, UpgradeRequiredError | SchemaError):
-            is_excused = service.is_replaced
+            is_excused = service.may_be_refused
             host.machine = cluster.workload.releases[-1]
         else:
             # A migration reports a full log with an error of its own.
@@ -214,10 +212,7 @@ async def _recover(cluster):
         if host.service.is_gone:
             host.wipe()
     await asyncio.gather(*map(_check_recovery, cluster.hosts))
-
-    async with _within(_SWITCH_S, Promise.SWITCHES):
-        while any(host.service.awaits_switch for host in cluster.hosts):
-            await asyncio.sleep(1)
+    await cluster.workload.await_deploy()
 
 
 async def _check_recovery(host):

@@ -24,8 +24,8 @@ class Workload:
 
     releases: tuple
     """The machine that the hosts start with, and the one that a rolling deploy brings."""
-    stops_old_hosts = False
-    """Whether the first host with the new release ends the old one, by design."""
+    canary_share = 0.5
+    """The share of the runs in which the faults meet two releases."""
     strains = faults.race_snapshots, faults.race_snapshots, faults.purge_past
     """The faults that are hardest on this application. Most runs begin with one of them alone."""
     pause_s = 2
@@ -46,6 +46,15 @@ class Workload:
 
     async def write(self, host, seconds=0.0):
         """Send a host one command that changes nothing, and is slow if the machine allows that."""
+
+    async def roll_out(self, faulty_s):
+        """Begin the deploy, while other faults begin for `faulty_s`."""
+        if dice().random() < self.canary_share:
+            await asyncio.sleep(dice().uniform(0, faulty_s * 0.6))
+            await faults.start_a_canary(dice().choice(self.cluster.hosts))
+
+    async def await_deploy(self):
+        """Wait for what follows a deploy, once the faults have ended and all hosts serve."""
 
     async def finish(self):
         """Wait for the work in the background, and check the final state."""
@@ -75,7 +84,7 @@ class Workload:
             self.cluster.note(f"{host.name} answers {names} with {exc!r}")
             if _is_refusal(exc):
                 self._refused |= dict.fromkeys(names, repr(exc))
-            is_excused = self.cluster.troubled_s > began_s - 15 or service.is_replaced
+            is_excused = self.cluster.troubled_s > began_s - 15 or service.may_be_refused
             Promise.SERVES.check(is_excused, repr(exc))
         else:
             self._acknowledged.update(names)
