@@ -269,7 +269,8 @@ class HistorySection(Section):
             return False
 
         [(name, zero)] = arguments.items()
-        return type(zero) is not type(getattr(self, name))
+        copied_types = float if name == "max_age_s" else (int, float)
+        return not isinstance(zero, copied_types)
 
 
 def _target(value: str | os.PathLike[str] | Literal[False]) -> str:

@@ -69,8 +69,11 @@ class StoredRetention:
         """Warn if a configuration has two limits of 0, which do not end the stored retention."""
         has_zeros = history_in(config) is None and config.history.is_given("max_age_s")
         if has_zeros and self.read() != config.history:
-            text = "[history] with two limits of 0 keeps the stored retention; to end it, give one:"
-            warn_once(logger.name, "%s max_age_s = 0", text)
+            warn_once(
+                logger.name,
+                "[history] with two limits of 0 keeps the stored retention. To end it, give only "
+                "max_age_s = 0; in Python, write HistorySection(max_age_s=0), with the integer 0",
+            )
 
     def written_ns(self) -> int:
         """Return when the retention was stored; 0 if that is not known."""

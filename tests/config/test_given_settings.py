@@ -138,6 +138,7 @@ RETENTIONS = cases(
     two_positional=(lambda: of_history(0, 0), KEPT),
     copied_age=(lambda: of_history(max_age_s=HistorySection().max_age_s), KEPT),
     copied_size=(lambda: of_history(max_bytes=HistorySection().max_bytes), KEPT),
+    size_as_float=(lambda: of_history(max_bytes=0.0), KEPT),
     other_age=(lambda: of_history("1d", 0), (86400, 0)),
     other_size=(lambda: of_history(max_bytes=5), (0, 5)),
     evolved_to_a_limit=(lambda: evolved_history(HistorySection(), max_bytes=5), (0, 5)),
@@ -190,6 +191,8 @@ async def test_a_start_ends_a_stored_retention_only_if_it_is_asked_to(make, expe
         (HistorySection(), {}, {"HISTORY__MAX_AGE_S": "0"}, ENDED),
         (HistorySection(), {}, {"NODE__RUN_TASKS": "false"}, KEPT),
         (HistorySection(0, 0), {}, {"HISTORY__MAX_AGE_S": "1d"}, KEPT),
+        (HistorySection(0, 10**9), {}, {"HISTORY__MAX_AGE_S": "1d"}, (0, 10**9)),
+        (HistorySection(max_bytes=10**9), {}, {"HISTORY__MAX_AGE_S": "1d"}, (0, 10**9)),
     ],
 )
 def test_connect_ends_a_stored_retention_only_if_it_is_asked_to(
@@ -353,7 +356,7 @@ def test_zeros_that_keep_a_retention_log_a_warning_and_so_differ_from_no_limits(
 
     connect(Counter, with_zeros)
 
-    assert "to end it, give one: max_age_s = 0" in caplog.text
+    assert "in Python, write HistorySection(max_age_s=0), with the integer 0" in caplog.text
     assert with_zeros != with_a_stored_month(NodeConfig())
 
 
