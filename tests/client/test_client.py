@@ -19,6 +19,7 @@ from urllib.request import urlopen
 import pytest
 from support.cli import cli_async
 from support.polling import until_async
+from support.wallets import node_of, rows, wallet
 
 from dengine_sm import (
     ClientError,
@@ -328,6 +329,23 @@ async def test_a_silent_server_leaves_time_for_the_next(
 
     assert observed == [None, None, True]
     assert await node.read(b"k") == b"v"
+
+
+async def test_a_custom_machines_session_opens_though_its_first_server_has_gone_silent(
+    tmp_path: Path, silent: Silent
+) -> None:
+    async with (
+        node_of(wallet(1), tmp_path / "wallet") as node,
+        NodeServer(node) as server,
+        Client(server.address, silent.address, timeout_s=TIMEOUT_S) as client,
+    ):
+        session = await client.open_session()  # its first command does the opening
+        client.servers.current = 1
+
+        result = await silent.stall(session.propose(b"5"), TIMEOUT_S / 2)
+
+        assert result.succeeded
+        assert await rows(node) == [[5, "wallet/1"]]
 
 
 async def test_the_blocking_client_has_the_same_methods(node: Node) -> None:
