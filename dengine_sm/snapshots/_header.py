@@ -1,6 +1,6 @@
 """The header of a backup, which carries what a new log needs beside the snapshot's files.
 
-It is one global PAX header with up to two comments, which `tar` and earlier releases skip:
+It is one global PAX header with up to two comments, which `tar` skips:
 
     dengine-sm log HEX        [1, elapsed_ms, max_age_s, max_bytes]; 0.15.0 does not write it
     dengine-sm options HEX    `NotedOptions.as_stored`
