@@ -258,10 +258,15 @@ async def test_the_snapshot_of_an_upgrade_must_keep_what_it_has_loaded(
     assert node.status().snapshot.format == f"seats/{number}"
 
 
-async def test_a_new_version_takes_over_from_live_hosts_that_cannot_save(virtual_time, start):
+async def test_a_new_version_takes_over_once_hosts_that_cannot_save_stop(virtual_time, start):
     old_nodes = [await start(name, Plain) for name in "ab"]
     await old_nodes[0].propose(b"A1")
 
+    with pytest.raises(SnapshotError, match="Or stop them all first"):
+        await start("c", release(2, save=save_all))
+
+    for node in old_nodes:
+        await crash(node)
     new = await start("c", release(2, save=save_all))
     await crash(new)
 
