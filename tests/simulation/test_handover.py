@@ -321,3 +321,23 @@ async def test_a_new_host_waits_for_an_old_one_however_slowly_it_saves(cluster):
 
     # Only a member that `load` has read gets a number.
     assert [*map(bool, (await cards_on(new)).values())] == [True, True]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@scenario
+async def test_old_hosts_that_stop_at_the_version_entry_leave_their_last_state(cluster, count):
+    old_hosts = await cluster.start(Members, count)
+    await add_line(old_hosts[0])
+    for host in old_hosts:
+        host.save_s = 2
+
+    starting = asyncio.create_task(cluster.start(MembersWithCards, 1))
+    await cluster.next_moment(["upload"])  # the snapshot for the trial of the load
+    await old_hosts[0].call(lambda node: node.propose(b"2"))
+    await cluster.next_moment(["version entry"])
+    await asyncio.sleep(0.5)
+    await asyncio.gather(*(host.stop() for host in old_hosts))
+    [new] = await starting
+
+    # Only a member that `load` has read gets a number.
+    assert [*map(bool, (await cards_on(new)).values())] == [True, True]
