@@ -151,7 +151,7 @@ class SnapshotStore:
 
     def new_scratch(self) -> Path:
         """Return an empty directory that no other caller gets, and that the next start deletes."""
-        # The name is that of an unfinished snapshot, so that earlier releases delete it too.
+        # The name is that of an unfinished snapshot, so that a process of 0.15.0 deletes it too.
         return self.new_directory(f"{0:020d}-{secrets.randbits(63):020d}")
 
     def stage(self, directory: Path, metadata: SnapshotMetadata, sessions: bytes) -> _Staged:

@@ -1,7 +1,7 @@
 """A version in `same_commands_as`, with processes and data of 0.15.0."""
 
 import pytest
-from releases.processes import RELEASE_0_15, unpacked
+from releases.processes import LAST_RELEASE, unpacked
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
@@ -51,7 +51,7 @@ PAY = "db.execute(b'pay').decode()"
 
 @pytest.fixture
 def released(tmp_path):
-    return unpacked(tmp_path, RELEASE_0_15).python
+    return unpacked(tmp_path, LAST_RELEASE).python
 
 
 @pytest.fixture

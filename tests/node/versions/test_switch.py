@@ -133,15 +133,14 @@ async def test_all_hosts_switch_at_one_index(start, survives, is_reproducible, c
 
 
 @pytest.mark.slow
-async def test_one_host_saves_after_the_switch_and_the_next_version_follows(start):
+async def test_one_host_saves_after_the_switch_and_the_next_version_follows(start, tmp_path):
     class Counted(Second):
         def save(self, path):
-            savers.add(path.relative_to(path.anchor).parts[depth])
+            savers.update(name for name in "abc" if path.is_relative_to(tmp_path / name))
             super().save(path)
 
     savers = set()
     old = await start("old", Till)
-    depth = len(old.config.node.data_dir.parts) - 2
     hosts = [await start(name, Counted) for name in "abc"]
     await old.propose(b"100")
     await old.stop()
