@@ -23,6 +23,7 @@ from support.variants import usually
 
 from dengine_sm import ClientError, UniqueViolation, connect
 from dengine_sm._connect.application.preparation import Preparation
+from dengine_sm._connect.election.decisions import Candidate
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm.application import SchemaError
 from dengine_sm.application._runtime import dry_run
@@ -72,6 +73,7 @@ def service(worker):
 def new(worker, service, monkeypatch):
     """A standby worker whose index is not deployed yet, and whose `open` has checked the rows."""
     monkeypatch.setattr(CodeFingerprint, "supersedes", lambda *_: False)
+    monkeypatch.setattr(Candidate, "has_newer_code", Candidate.has_other_code)
     standby = worker(site(UNIQUE))
     standby.serve()
     standby.open()
