@@ -399,7 +399,9 @@ def wallet_releases():
     limited = re.search(r"class LimitedWallet.*?\n\n\n", changed, re.S)[0]
     restored = re.search(r"class RestoredWallet.*?\n\n\n", changed, re.S)[0]
     second = f"import json\n{first}{limited}Wallet = LimitedWallet\n"
-    third = f"import json\n{first}{restored}Wallet = RestoredWallet\n"
+    # The last line gives the name `Wallet` to the newest class.
+    restored = edited(restored, "Wallet.apply(self, ", "super(LimitedWallet, self).apply(")
+    third = f"import json\n{first}{limited}{restored}Wallet = RestoredWallet\n"
     return first, second, third
 
 
