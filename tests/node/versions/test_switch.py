@@ -133,6 +133,19 @@ async def test_all_hosts_switch_at_one_index(start, survives, is_reproducible, c
 
 
 @pytest.mark.slow
+async def test_slow_servers_do_not_lengthen_the_grace(start, monkeypatch):
+    async def other_nodes(log, ask=SharedLog.other_nodes):
+        await asyncio.sleep(2)
+        return await ask(log)
+
+    old, new = await start("old", Till), await start("new", Second)
+    await old.stop()
+    monkeypatch.setattr(SharedLog, "other_nodes", other_nodes)
+
+    assert GRACE_S <= await until_published(new, "till/2") < GRACE_S + 25
+
+
+@pytest.mark.slow
 async def test_one_host_saves_after_the_switch_and_the_next_version_follows(start, tmp_path):
     class Counted(Second):
         def save(self, path):
