@@ -261,3 +261,17 @@ def test_the_kit_gives_a_class_its_options():
 
     cli(*words, "--option", "rate=3", *only_one)
     cli(*words, *only_one, code=_exit_codes.CONFIG)
+
+
+def test_a_backend_that_is_older_than_the_data_is_not_asked_for_again(plugin):
+    class Next(plugin.Annotated):
+        snapshot_format = "wallet/2"
+
+    with connect(Next, "data/") as wallet, wallet.serve():
+        wallet.execute(b"5")
+
+    flags = "--target", "data/", "--backend", "wallet"
+    result = cli("query", "total", *flags, code=_exit_codes.CONFIG)
+
+    assert "format 'wallet/2', but the backend 'wallet' has 'wallet/1'" in result.stderr
+    assert cli_json("status", *flags)[0]["format"] == "wallet/2"
