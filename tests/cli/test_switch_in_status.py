@@ -7,11 +7,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 from support.browser import page_in_browser
-from support.cli import cli
+from support.cli import cli, cli_async
 from support.tills import Till, WithReset
 from support.urls import url as url
 
 from dengine_sm import NodeBuilder, NodeConfig
+from dengine_sm.cli import _exit_codes
 from dengine_sm.config import LogSection, NodeSection
 from dengine_sm.server import NodeServer
 
@@ -78,6 +79,17 @@ async def test_the_status_and_the_metric_follow_an_upgrade(host, url):
         for target in (new, url):
             await until_versions(target, {**switched, "switch_to": None, "held_up_by": []})
         await until_metric(new, 0.0)
+
+
+@pytest.mark.slow
+async def test_a_refusal_before_the_switch_has_a_known_outcome(host):
+    async with host("<b>old", Till) as old, host("new", WithReset) as new:
+        await until_versions(old, WAITING)
+        for command in "snapshot", "defrag", "purge --yes":
+            result = await cli_async(*command.split(), "--target", new, code=_exit_codes.REQUEST)
+            assert "switch" in result.stderr
+
+        await cli_async("snapshot", "--target", f"{new},{old}")
 
 
 @pytest.mark.slow

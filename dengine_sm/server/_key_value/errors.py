@@ -22,6 +22,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log.store import RecordTooLargeError
 from dengine_sm.node import CutOffError
+from dengine_sm.node._snapshots.refusal import SnapshotRefusedError
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -41,7 +42,7 @@ def status_for(call: str, error: Exception) -> Status:
             return error.status
         case InvalidRequestError() | RecordTooLargeError():
             return Status.INVALID_ARGUMENT
-        case NotRunningError() | CommitLogError():
+        case NotRunningError() | CommitLogError() | SnapshotRefusedError():
             return Status.FAILED_PRECONDITION
         case UnsupportedError():
             return Status.UNIMPLEMENTED
