@@ -146,7 +146,7 @@ async def test_a_cluster_stops_only_a_node_whose_comparable_snapshot_differs(
     async with node_of("a", Tally) as a, node_of("b", Tally) as b, node_of("c", third) as c:
         await a.propose_many([b"h", b"a"])
         await a.take_snapshot()
-        await told(records, 3)
+        await told(records, 2 if third is Upgraded else 3)  # new code saves only after its switch
 
         assert [await node.read(b"a") for node in (a, b)] == [b"1", b"1"]
         if diverges:
