@@ -167,9 +167,10 @@ class Journal(Workload):
 async def _wait_for_turns_of_dead_hosts(service):
     """Wait until the winners may publish, if a host has ended during its turn to save."""
     log = core_of(service.node).log
-    savers = [duty for duty in log.duties().values() if duty.activity == Activity.SAVES]
-    if savers:
-        await asyncio.sleep(turns._SILENCE_S)
+    # Each dead host counts for `_SILENCE_S`, which a distant store stretches.
+    async with asyncio.timeout(4 * turns._SILENCE_S):
+        while log.duties()[log.node_name].activity == Activity.SAVES:
+            await asyncio.sleep(1)
 
 
 class Upgrade(Journal):
