@@ -28,6 +28,7 @@ from dengine_sm.contract import (
     SupportsEngine,
     SupportsEvaluation,
     SupportsGetMany,
+    SupportsMetrics,
     SupportsOperations,
     SupportsPreparing,
     SupportsQueries,
@@ -113,6 +114,7 @@ _LENIENT = (
     SupportsOperations,
     SupportsAnswerLimit,
     SupportsDestroy,
+    SupportsMetrics,
 )
 """The optional protocols whose methods a node ignores if their signatures do not fit.
 
@@ -166,6 +168,7 @@ class Capabilities(_SupportsRevisions):
     next_deadline: Callable[[], int | None] | None
     times: Callable[[], tuple[int, int]] | None
     settings_command: Callable[[str], bytes | None] | None
+    prometheus_metrics: Callable[[], object] | None
     users: Callable[[], bytes] | None
     open_evaluator: Callable[[EvaluationContext], Evaluator] | None
     limit_answers: Callable[[int], None] | None
