@@ -49,6 +49,8 @@ class Adapter(BaseStateMachine):
     def __init__(self, runner: Runner) -> None:
         vars(self).update(runner.offered(), runner=runner, __adapted_class__=runner.cls)
         vars(self).update(directory=runner.directory, _newest_snapshot=None)
+        if (alarm := runner.alarm) is not None:
+            vars(self).update(next_deadline=lambda: alarm.wake_ms)
 
     def __setattr__(self, name: str, value: object) -> None:
         # A factory may mean to configure the author's object, which would never see the value.
@@ -96,7 +98,7 @@ class Adapter(BaseStateMachine):
         self.runner.thread.require_running()
 
     async def apply_chunk(self, chunk: Sequence[Entry]) -> list[ApplyResult]:
-        """Call `apply` for each entry that has a command."""
+        """Call `on_deadline` for each entry at which it is due, and `apply` for each command."""
         runner = self.runner
         began_s = self.runner.clock()
         results = await runner.thread.run(partial(runner.apply_all, chunk))

@@ -1,73 +1,148 @@
-"""Calls the `next_deadline` and `times` of a `SimpleStateMachine`, which may be the author's own.
+"""Wakes a four-method machine that has `next_deadline` and `on_deadline`.
 
-Without `@override`, the name of such a method may be a coincidence. So a failure or a result of the
-wrong type, which would stop the node, only causes a warning.
+The deadline follows from the state, and `on_deadline` runs at each entry at which it is due. So
+every replica calls it at the same entries, whichever node has appended them, and for whatever
+reason. Only the wish for a further entry, `Alarm.wake_ms`, is a node's own.
 """
 
 from __future__ import annotations
 
-import ast
 import inspect
-from collections.abc import Iterable
+from operator import index
+from typing import Protocol, SupportsIndex
 
-from dengine_sm._adapters.simple.runner import Runner
+from dengine_sm._adapters.simple.definition import violation
 from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm._base.signatures import signature_of
+from dengine_sm.contract import Entry
 
-_NO_ANSWER = {"next_deadline": None, "times": (0, 0)}
-_MISTAKEN = (
-    "%s.%s has the name of a method of the contract, so the node calls it, but it %s. The node "
-    "ignores that. Rename the method"
+_RETRY_MS = 1000
+_YEAR_MS = 365 * 86_400_000
+
+STAYS_DUE = (
+    "on_deadline: has left next_deadline() due. Let it handle everything whose deadline is at or "
+    "before self.entry.elapsed_ms"
+)
+IS_WALL_CLOCK = (
+    "next_deadline: returned what looks like a wall-clock time, which would be due in decades. "
+    "Compute deadlines from self.entry.elapsed_ms, not from time_ms or the system's clock"
+)
+_LONE_HANDLER = (
+    "on_deadline: is never called without def next_deadline(self), which says when. Add that "
+    "method, or rename this one if it is only for your own code"
 )
 
 
-def is_used_by(cls: type) -> bool:
-    """Tell whether the source of a class, or of one of its bases, uses `self.next_deadline`.
+class HasDeadlines(Protocol):
+    """The two methods of an author's object that is woken."""
 
-    Such a method may change the state, as by taking the deadline from a heap. A call by the node
-    would then lose data, while without that call the log only lacks some empty entries.
+    def next_deadline(self) -> object:
+        """Return the `elapsed_ms` of the next deadline, or None."""
+
+    def on_deadline(self) -> object:
+        """Handle everything that is due."""
+
+
+def is_woken(cls: type) -> bool:
+    """Tell whether a class has both `next_deadline` and `on_deadline`."""
+    return hasattr(cls, "next_deadline") and callable(getattr(cls, "on_deadline", None))
+
+
+def deadline_findings(cls: type) -> list[str]:
+    """Return a message for each mistake in a class's `next_deadline` and `on_deadline`."""
+    if not is_woken(cls):
+        # An `on_deadline` that takes arguments cannot be meant for the node.
+        is_lone = not _misfit(cls, "on_deadline")
+        return [_LONE_HANDLER] if is_lone else []
+
+    return [
+        f"{name}: {misfit}, expected def {name}(self). A node calls next_deadline and on_deadline "
+        "if a class has both; rename them if they are only for your own code"
+        for name in ("next_deadline", "on_deadline")
+        if (misfit := _misfit(cls, name))
+    ]
+
+
+def _misfit(cls: type, name: str) -> str:
+    """Say why a node could not call a method without arguments; empty if it could."""
+    method = getattr(cls, name, None)
+    if not callable(method) or isinstance(method, type):
+        return "is no method"
+    if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
+        return "is async"
+    if inspect.isgeneratorfunction(method):
+        return "is a generator"
+
+    if inspect.isfunction(inspect.getattr_static(cls, name, None)):
+        try:
+            signature_of(method).bind(cls)
+        except TypeError:
+            return f"takes {signature_of(method)}"
+    return ""
+
+
+def deadline_of(machine: HasDeadlines) -> int | None:
+    """Call the author's `next_deadline`, and check the type of its result."""
+    due_ms = machine.next_deadline()
+    if due_ms is None or type(due_ms) is int:
+        return due_ms
+    if isinstance(due_ms, SupportsIndex) and not isinstance(due_ms, bool):
+        return index(due_ms)
+
+    raise violation(
+        type(machine),
+        f"next_deadline: returned {type(due_ms).__name__}, expected None, or an int of "
+        "milliseconds on the clock of self.entry.elapsed_ms",
+    )
+
+
+def is_wall_clock(due_ms: int, entry: Entry) -> bool:
+    """Tell whether a deadline is near an entry's wall-clock time, and far from its elapsed time."""
+    return abs(due_ms - entry.time_ms) < _YEAR_MS < due_ms - entry.elapsed_ms
+
+
+def has_other_rules(machine: object, entry: Entry) -> bool:
+    """Tell whether an entry was written under another version than the machine's own.
+
+    That version may lack a deadline, which `on_deadline` then has to leave due until the switch.
     """
-    for base in cls.__mro__:
-        for node in _syntax_of(base):
-            match node:
-                case ast.Attribute(value=ast.Name("self"), attr="next_deadline"):
-                    return True
-    return False
+    return entry.format not in ("", getattr(machine, "snapshot_format", ""))
 
 
-def _syntax_of(cls: type) -> Iterable[ast.AST]:
-    """Return all nodes of a class's syntax tree; none if its source cannot be read."""
-    try:
-        source = inspect.getsource(cls)
-        # A nested class is indented, so it parses only within a block.
-        tree = ast.parse(f"if True:\n{source}" if source[0].isspace() else source)
-    except Exception:  # the class has no file, or its file was replaced after the import
-        return ()
-    return ast.walk(tree)
+class Alarm:
+    """Knows the deadline of one machine's state, and when its node should append an entry."""
 
+    def __init__(self) -> None:
+        self.due_ms: int | None = None
+        """What `next_deadline` has returned for the present state."""
+        self.wake_ms: int | None = None
+        """When the node should append an entry, as of the latest chunk. Any thread may read it."""
+        self.was_left_due = False
+        """Whether `on_deadline` has left the deadline due at the latest entry."""
 
-def ask(runner: Runner, name: str) -> object:
-    """Call one of the two methods in the caller's thread, because the event loop must not wait."""
-    machine = runner.machine()
-    return _NO_ANSWER[name] if machine is None else getattr(machine, name)()
+    def reset(self, machine: HasDeadlines) -> None:
+        """Begin with a state that was just created or loaded."""
+        self.due_ms = deadline_of(machine)
+        self.wake_ms = self.due_ms
+        self.was_left_due = False
 
+    def is_due(self, entry: Entry) -> bool:
+        """Tell whether the deadline is at or before an entry."""
+        return self.due_ms is not None and self.due_ms <= entry.elapsed_ms
 
-def ask_leniently(runner: Runner, name: str) -> object:
-    """Call one of the two methods, and replace a failure or a wrong result by no answer."""
-    try:
-        answer = ask(runner, name)
-    except Exception as exc:
-        problem = f"has raised {type(exc).__name__}"
-    else:
-        match name, answer:
-            case "next_deadline", int() | float():
-                # A deadline that has passed is not reported. The node would append empty entries to
-                # trigger it. But `apply` never gets those, so the deadline might stay due forever.
-                return answer if answer > runner.elapsed_ms else None
-            case "next_deadline", None:
-                return None
-            case "times", [int(), int()]:
-                return tuple(answer)
-        problem = f"has returned {type(answer).__name__}"
+    def after_chunk(self, machine: HasDeadlines, last: Entry) -> None:
+        """Set `wake_ms`, and warn of a deadline that does not work as its author means it to."""
+        name = type(machine).__name__
+        if self.due_ms is not None and is_wall_clock(self.due_ms, last):
+            # This stops no node, because a client may have asked for such a long delay.
+            warn_once("dengine_sm.node", "%s.%s", name, IS_WALL_CLOCK)
 
-    warn_once("dengine_sm.node", _MISTAKEN, runner.cls.__name__, name, problem)
-    return _NO_ANSWER[name]
+        if not (self.was_left_due and self.is_due(last)):
+            self.wake_ms = self.due_ms
+        elif has_other_rules(machine, last):
+            self.wake_ms = None  # the version entry of the switch wakes the machine
+        else:
+            # The node would otherwise append entries without a pause, until its disk is full.
+            self.wake_ms = last.elapsed_ms + _RETRY_MS
+            text = "%s.%s. The node appends an entry once a second meanwhile"
+            warn_once("dengine_sm.node", text, name, STAYS_DUE)
