@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from dengine_sm._adapters.simple.definition import CONTRACT, DECLARATIONS
 from dengine_sm._adapters.simple.losses import WATCHES
+from dengine_sm._adapters.simple.metrics import offered_metrics
 from dengine_sm._adapters.simple.runner import Runner
 from dengine_sm._adapters.simple.thread import Reply
 from dengine_sm._adapters.traits import CUSTOM
@@ -51,6 +52,7 @@ class Adapter(BaseStateMachine):
         vars(self).update(directory=runner.directory, _newest_snapshot=None)
         if (alarm := runner.alarm) is not None:
             vars(self).update(next_deadline=lambda: alarm.wake_ms)
+        vars(self).update(offered_metrics(runner))
 
     def __setattr__(self, name: str, value: object) -> None:
         # A factory may mean to configure the author's object, which would never see the value.

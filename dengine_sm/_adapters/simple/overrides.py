@@ -29,6 +29,7 @@ REFUSED = {
 
 If a node ignored one of these, a replay could give another state, or a server demand no login.
 """
+_CALLED = *OPTIONAL, "prometheus_metrics"
 _WAYS = {"start": "move its code into __init__", "stop": "move its code into close"}
 
 
@@ -39,7 +40,7 @@ def override_findings(cls: type) -> list[str]:
         if name in REFUSED:
             if has_method(cls, name):
                 findings.append(refusal(name))
-        elif name not in OPTIONAL and (sign := _sign_of_override(cls, name)):
+        elif name not in _CALLED and (sign := _sign_of_override(cls, name)):
             findings.append(refusal(name, sign))
     return findings
 
