@@ -28,6 +28,8 @@ WebHandler = Callable[[str, str, Mapping[str, str], bytes], Awaitable[Answer]]
 The path comes without its query, and the names of the headers are in lower case.
 """
 
+_LIST_HEADERS = ("if-none-match", "prefer")
+
 client_host: ContextVar[str] = ContextVar("client_host", default="")
 """The address of the client, while a `WebHandler` answers."""
 client_certificate: ContextVar[Mapping[str, Any] | None] = ContextVar("certificate", default=None)
@@ -55,7 +57,8 @@ async def _answer(
     except Exception as exc:
         logger.error("%s %s failed", method, path, exc_info=exc)
         return _text(500, f"{type(exc).__name__}: {exc}")
-    if isinstance(content, bytes):
+    # In a 304, the length would be that of the body which the client already has.
+    if isinstance(content, bytes) and status != HTTPStatus.NOT_MODIFIED:
         fields = {**fields, "content-length": str(len(content))}
     return status, fields, content
 
@@ -151,6 +154,17 @@ def _status_of(error: RpcError) -> int:
         case RpcError(status=Status.INTERNAL):
             return 500
     return 503
+
+
+def _headers_of(request: h11.Request) -> dict[str, str]:
+    """Return a request's headers. Of a repeated one, the last counts, unless it is a list."""
+    headers: dict[str, str] = {}
+    for raw_name, raw_value in request.headers:
+        name = raw_name.decode()
+        value = raw_value.decode("latin-1")
+        is_continued = name in _LIST_HEADERS and name in headers
+        headers[name] = f"{headers[name]},{value}" if is_continued else value
+    return headers
 
 
 class Http1Reader(asyncio.StreamReader):
@@ -278,9 +292,7 @@ class Http1Connection:
                 if not self._memory.hold(len(event.data)):
                     raise h11.RemoteProtocolError("too many requests; try again later", 503)
             elif request is not None and isinstance(event, h11.EndOfMessage):
-                headers = {
-                    name.decode(): value.decode("latin-1") for name, value in request.headers
-                }
+                headers = _headers_of(request)
                 return request.method.decode(), request.target.decode(), headers, b"".join(parts)
             else:
                 return None

@@ -1,0 +1,185 @@
+"""Gives the result of an HTTP query an `ETag`, and lets a request wait for another result.
+
+A *tag* is a digest of the result's bytes, so it is the same on every host and after a restart.
+`If-None-Match` follows RFC 9110, except that a POST gets 304 instead of 412, because a posted query
+changes nothing. `Prefer` follows RFC 7240, by which a preference that is not understood is ignored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing, asynccontextmanager
+
+import attrs
+
+from dengine_sm._rpc._web import Answer
+from dengine_sm.kv._users import Right
+from dengine_sm.node import CutOffError, Node
+from dengine_sm.server._access import Access
+from dengine_sm.server._http import JSON, HttpError
+
+LONGEST_WAIT_S = 120
+"""A longer wait is shortened to this. It is below half of `Limits.idle_s`, after which a client of
+HTTP/2 would have to answer a ping.
+"""
+_LONG_BYTES = 256 << 10
+"""A result that is longer than this is hashed in a thread, not on the event loop."""
+_LISTED_TAG = re.compile(r'(?:W/)?("[^"]*")|([^\s,"]+)')
+_QUOTED = r'"(?:[^"\\]|\\.)*+"?'
+_PREFERENCE = re.compile(rf'(?:[^,"]|{_QUOTED})++')
+_SECONDS = re.compile(r'("?)([0-9]+)\1')
+
+
+@attrs.frozen
+class HttpQuery:
+    """The query of a request whose user has passed the check of `right`."""
+
+    right: Right
+    content_type: str
+    read: Callable[[], Awaitable[bytes]]
+    """Returns the present result."""
+    watch: Callable[[], AsyncGenerator[bytes]]
+    """Yields the present result, and again whenever it has changed."""
+
+
+@attrs.frozen
+class _Tagged:
+    result: bytes
+    tag: str
+
+
+@attrs.frozen
+class _KnownTags:
+    """The tags of the results that the caller already has."""
+
+    tags: frozenset[str]
+    has_wildcard: bool
+
+    @classmethod
+    def of(cls, if_none_match: str) -> _KnownTags:
+        """Parse the header. A tag counts even if it is weak, or if a shell has taken its quotes."""
+        listed = _LISTED_TAG.findall(if_none_match)
+        tags = frozenset(quoted or f'"{bare}"' for quoted, bare in listed)
+        return cls(tags, has_wildcard=any(bare == "*" for _, bare in listed))
+
+    def __contains__(self, tag: str) -> bool:
+        return self.has_wildcard or tag in self.tags
+
+
+def _wait_in(prefer: str) -> int | None:
+    """Return the seconds of the header's first `wait`, or None if it has no valid one."""
+    for preference in _PREFERENCE.findall(prefer):
+        without_parameters = preference.partition(";")[0]
+        name, _, value = without_parameters.partition("=")
+        if name.strip().lower() == "wait":
+            seconds = _SECONDS.fullmatch(value.strip())
+            # `float` takes any number of digits, unlike `int`.
+            return int(min(float(seconds[2]), LONGEST_WAIT_S)) if seconds else None
+    return None
+
+
+def _tag_of(result: bytes) -> str:
+    # With a checksum, whoever writes the data could hide a change from those who wait for it.
+    return f'"{hashlib.sha256(result).hexdigest()[:32]}"'
+
+
+class Waits:
+    """Answers the HTTP queries of one server, at once or when their result has changed."""
+
+    def __init__(self, node: Node, access: Access) -> None:
+        self._node = node
+        self._access = access
+        self._scopes: set[asyncio.Timeout] = set()
+        """One scope for each waiting request, by which `close` interrupts it."""
+        self._is_closed = False
+        self._last_long: tuple[bytes, asyncio.Future[str]] | None = None
+        """The last long result and its tag. Comparing it is much cheaper than hashing it again."""
+
+    def close(self) -> None:
+        """End all waits with 503, and refuse new ones, so that they do not delay a stop."""
+        self._is_closed = True
+        self._last_long = None
+        while self._scopes:
+            self._scopes.pop().reschedule(0)
+
+    async def answer(self, query: HttpQuery, headers: Mapping[str, str]) -> Answer:
+        """Answer with the query's result and its tag, or with 304 if the caller has that result."""
+        known = _KnownTags.of(headers.get("if-none-match", ""))
+        wait_s = _wait_in(headers.get("prefer", "")) if known.tags else None
+        if wait_s:
+            latest = await self._wait(query, headers, known, wait_s)
+        else:
+            latest = await self._tagged(await query.read())
+
+        fields = {"etag": latest.tag, "cache-control": JSON["cache-control"]}
+        if wait_s is not None:
+            fields["preference-applied"] = f"wait={wait_s}"
+
+        if latest.tag in known:
+            return 304, fields, b""
+        return 200, JSON | fields | {"content-type": query.content_type}, latest.result
+
+    async def _wait(
+        self, query: HttpQuery, headers: Mapping[str, str], known: _KnownTags, wait_s: int
+    ) -> _Tagged:
+        """Wait as a watch does: only while the node serves, and the user has the right."""
+        try:
+            async with self._unless_closed(), self._node.unless_cut_off():
+                # The login may have been revoked meanwhile, and an error can show the state too.
+                try:
+                    latest = await self._next_result(query, known, wait_s)
+                except Exception:
+                    await self._access.check_request(headers, [query.right])
+                    raise
+                await self._access.check_request(headers, [query.right])
+                return latest
+        except CutOffError:
+            raise HttpError(503, "Unavailable", "this node is cut off from the log") from None
+
+    async def _next_result(self, query: HttpQuery, known: _KnownTags, wait_s: int) -> _Tagged:
+        """Return the first result that is not known, or the latest one after `wait_s`."""
+        deadline_s = asyncio.get_running_loop().time() + wait_s
+        async with aclosing(query.watch()) as results:
+            # The first result comes from the watch, so that no change falls before the wait. It has
+            # no time limit, because 304 would be a guess without it.
+            latest = await self._tagged(await anext(results))
+            try:
+                async with asyncio.timeout_at(deadline_s) as scope:
+                    while latest.tag in known:
+                        latest = await self._tagged(await anext(results))
+            except TimeoutError:
+                if not scope.expired():
+                    raise
+        return latest
+
+    @asynccontextmanager
+    async def _unless_closed(self) -> AsyncIterator[None]:
+        stopping = HttpError(503, "Unavailable", "the server stops")
+        if self._is_closed:
+            raise stopping
+
+        try:
+            async with asyncio.timeout(None) as scope:
+                self._scopes.add(scope)
+                try:
+                    yield
+                finally:
+                    self._scopes.discard(scope)
+        except TimeoutError:
+            if not scope.expired():
+                raise
+            raise stopping from None
+
+    async def _tagged(self, result: bytes) -> _Tagged:
+        if len(result) <= _LONG_BYTES:
+            return _Tagged(result, _tag_of(result))
+
+        if self._last_long is None or self._last_long[0] != result:
+            hashing = asyncio.get_running_loop().run_in_executor(None, _tag_of, result)
+            self._last_long = result, hashing
+
+        # Other requests may wait for the same future, so this one must not cancel it.
+        return _Tagged(result, await asyncio.shield(self._last_long[1]))
