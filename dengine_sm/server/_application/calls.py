@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from dengine_sm._base.reporting import tracing
@@ -79,30 +80,46 @@ async def call_machine(
 
 async def watch_query(node: Node, query: bytes, call: Any) -> None:
     """Send the result of an encoded query, and send it again whenever it has changed."""
-    sent = None
+    async with aclosing(changing_results(node, partial(run_query, node, query))) as results:
+        async for result in results:
+            await call.send(command_result(result))
+
+
+async def changing_results(node: Node, run: Callable[[ReadSet], Awaitable[T]]) -> AsyncGenerator[T]:
+    """Yield a query's result, and again whenever it has changed.
+
+    `run` runs the query, and records the rows that it reads in its argument.
+    """
+    last_result = None
     read = ReadSet()
     while True:
         index = node.last_applied.index
-        if sent is None or await read_machine(
+        if last_result is None or await read_machine(
             node, lambda application: application.has_changed(read)
         ):
-            result = await run_query(node, query, read)
-            if result != sent:
-                sent = result
-                await call.send(command_result(result))
+            result = await run(read)
+            if result != last_result:
+                last_result = result
+                yield result
         await core_of(node).watched_queries.of_machine.next_change(read, index)
 
 
-async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable[[Any], T]) -> T:
+async def show_query(
+    node: Node,
+    call: Any,
+    arguments: list[Any],
+    show: Callable[[Any], T],
+    read: ReadSet | None = None,
+) -> T:
     """Run a query whose arguments were parsed from text, and return `show(result)`.
 
-    `show` is called in the query's thread.
+    `show` is called in the query's thread. For a watch, `read` records the rows that it reads.
     """
     try:
         return await read_machine(
             node,
             tracing.bound(
-                lambda application: show(application.run_query(call, [Parsed(arguments)], {}))
+                lambda application: show(application.run_query(call, [Parsed(arguments)], {}, read))
             ),
         )
     except Exception as exc:
