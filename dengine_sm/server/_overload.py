@@ -29,10 +29,12 @@ from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm._rpc import Call, Later, RpcError, Status
 from dengine_sm.errors import ClientError
 from dengine_sm.kv import OpenSession, encode_command
+from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node import Node
 
 SHEDDABLE = {
-    *("ApplyCommands", "ApplyInSession", "CallMachine", "Query", "Get", "Scan"),
+    *("ApplyCommands", "ApplyInSession", "ApplyInSessions", "OpenSessions"),
+    *("CallMachine", "Query", "Get", "Scan"),
     *("HandleClientWrite", "HandleClientRead", "HandleClientScan"),
 }
 """The methods whose requests may be shed.
@@ -94,6 +96,11 @@ class GatedMethod:
         """
         if self._name == "ApplyCommands":
             return max(1, len(request.commands)), countOf(request.commands, _OPEN_SESSION)
+        if self._name == "ApplyInSessions":
+            return max(1, len(request.envelopes)), 0
+        if self._name == "OpenSessions":
+            count = min(max(1, request.count), MAX_BATCH_COMMANDS)
+            return count, count
         return 1, int(self._name == "ApplyInSession" and not request.session_id)
 
     async def _run_later(self, gate: Gate, request: Any, limit_s: float) -> Any:

@@ -44,6 +44,7 @@ from dengine_sm.node import Node
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._calls import commands_of
 from dengine_sm.server._results import command_result
+from dengine_sm.server._session_batches import envelopes_of, open_sessions
 
 if TYPE_CHECKING:
     from dengine_sm.server._access import Access
@@ -119,9 +120,32 @@ def _apply_in_session(
     return node_pb.ApplyInSessionResponse(result=refusal, is_refusal=True).SerializeToString()
 
 
+def _open_sessions(
+    node: Node, caller: _Caller, request: node_pb.OpenSessionsRequest, run: Callable[[], Any]
+) -> Any:
+    if caller.is_root:
+        return run()
+    return open_sessions(node, request, lambda: _new_id(caller.name))
+
+
+def _apply_in_sessions(
+    node: Node, caller: _Caller, request: node_pb.ApplyInSessionsRequest, run: Callable[[], Any]
+) -> Any:
+    if caller.is_root:
+        return run()
+
+    for position, envelope in enumerate(envelopes_of(request)):
+        session_id, sequence, _ = envelope.unwrap()
+        if not _is_id_of(caller.name, session_id):
+            request.envelopes[position] = Envelope.of(_NO_SESSION, sequence)
+    return run()
+
+
 _GUARDS: dict[str, Callable[..., Any]] = {
     "ApplyCommands": _apply_commands,
     "ApplyInSession": _apply_in_session,
+    "OpenSessions": _open_sessions,
+    "ApplyInSessions": _apply_in_sessions,
 }
 
 

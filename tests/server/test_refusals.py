@@ -183,7 +183,8 @@ ROUTES = {
     "ReportQueries": (CALLS, {}),
     "Metrics MeasureLoad": (ALL, {}),
     "Query": (NONE, {}),
-    "ApplyInSession": (ALL - BUILT_IN, {}),
+    "ApplyInSession OpenSessions": (ALL - BUILT_IN, {"count": 1}),
+    "ApplyInSessions": (ALL - BUILT_IN, {"envelopes": ["AAAAAAAAAAEAAAAAAAAAAQ=="]}),
     "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword "
     "UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission "
     "RoleRevokePermission": (BUILT_IN, {"name": "a", "perm": K, "options": {"no_password": True}}),

@@ -62,6 +62,8 @@ GRPC = {
     "dengine_sm.v1.NodeService": {
         "ApplyCommands": (ROOT, {"commands": [PUT]}),
         "ApplyInSession": (ROOT, {"session_id": 1, "sequence": 1, "command": PUT}),
+        "OpenSessions": (USERS, {"count": 1}),
+        "ApplyInSessions": (ROOT, {"envelopes": [(1).to_bytes(8) * 2 + PUT]}),
         "Get": (ROOT, {"keys": [b"secret"]}),
         "Scan": (ROOT, {}),
         "Query": (ROOT, {"query": b"secret"}),

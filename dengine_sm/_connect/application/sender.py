@@ -160,16 +160,5 @@ class MachineSender(Sender):
     def _send_over_grpc(self, command: bytes) -> Awaitable[ApplyResult]:
         return self.grpc.send_keyed(command)
 
-    async def _send_in_order(self, commands: Sequence[bytes]) -> Outcomes:
-        """Send commands over gRPC in one request.
-
-        If the server refuses that request as invalid or too large, send them one at a time.
-        """
-        try:
-            return await self.grpc.send_all_keyed(commands)
-        except ClientError as exc:
-            refusal_codes = "INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"
-            is_refused = exc.outcome_known and exc.code in refusal_codes
-            if not is_refused or len(commands) == 1:
-                raise
-        return await super()._send_in_order(commands)
+    def _send_all_over_grpc(self, commands: Sequence[bytes]) -> Awaitable[Sequence[ApplyResult]]:
+        return self.grpc.send_all_keyed(commands)

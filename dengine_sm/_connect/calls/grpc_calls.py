@@ -21,6 +21,7 @@ from dengine_sm.client._client import (
 )
 from dengine_sm.client.watch import Changes, wait_for_other, watch_query
 from dengine_sm.contract import ApplyResult
+from dengine_sm.node._state.session_table import Refusal
 
 
 class QueryDurations(Protocol):
@@ -68,6 +69,29 @@ class GrpcCalls:
     async def send_envelope(self, command: bytes) -> ApplyResult:
         """Send a command that is wrapped with its session."""
         return await send_envelope(self.client, command)
+
+    async def send_envelopes(self, commands: Sequence[bytes]) -> Sequence[ApplyResult]:
+        """Send such commands in one request, whose order the server keeps.
+
+        If the results cover only the first commands, the others have not run.
+        """
+        return await self._call_for_sessions(node_pb.ApplyInSessionsRequest(envelopes=commands))
+
+    async def open_sessions(self, command: bytes, count: int) -> Sequence[ApplyResult]:
+        """Open sessions in one request; `command` is that of a request for a single session."""
+        request = node_pb.OpenSessionsRequest(count=count, command=command)
+        return await self._call_for_sessions(request)
+
+    async def _call_for_sessions(
+        self, request: node_pb.ApplyInSessionsRequest | node_pb.OpenSessionsRequest
+    ) -> Sequence[ApplyResult]:
+        response = await call_service(self.client, request, node_pb.SessionResults, in_session=True)
+
+        results = [*map(apply_result, response.results)]
+        for position in response.refusals:
+            refused = results[position]
+            results[position] = Refusal(refused.index, refused.outcome, refused.value)
+        return results
 
     async def wait_for_other(self, query: bytes, answer: bytes) -> None:
         """Wait until the answer to a query may differ from `answer`."""

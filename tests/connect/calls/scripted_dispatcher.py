@@ -50,6 +50,8 @@ class EchoSender(Sender):
     async def open_sessions(self, node, count):
         raise NotImplementedError
 
+    _send_all_over_grpc = None
+
     def _send_over_grpc(self, command):
         raise NotImplementedError
 

@@ -73,16 +73,25 @@ async def test_a_series_goes_to_a_server_in_one_request(sender, server):
     assert server.requests == [b"ab"]
 
 
-@pytest.mark.parametrize("code", ["INVALID_ARGUMENT", "RESOURCE_EXHAUSTED"])
-async def test_a_refused_series_is_sent_one_at_a_time_up_to_its_first_error(sender, server, code):
-    server.errors[b"abcd"] = ClientError("refused", code=code)
-    server.errors[b"b"] = ClientError("no answer", code="UNKNOWN", outcome_known=False)
+@pytest.mark.parametrize("code", ["INVALID_ARGUMENT", "PERMISSION_DENIED", "RESOURCE_EXHAUSTED"])
+async def test_a_refused_series_is_sent_in_halves_up_to_its_first_error(sender, server, code):
+    server.errors[b"abcde"] = ClientError("refused", code=code)
+    server.errors[b"cd"] = ClientError("no answer", code="UNKNOWN", outcome_known=False)
+
+    outcomes = await sender.send(None, [b"a", b"b", b"c", b"d", b"e"], in_order=True)
+
+    in_doubt, not_sent = ("UNKNOWN", False), ("UNAVAILABLE", True)
+    assert described(outcomes) == [b"a", b"b", in_doubt, in_doubt, not_sent]
+    assert server.requests == [b"abcde", b"ab", b"cd"]
+
+
+async def test_a_server_without_the_method_gets_one_command_at_a_time(sender, server):
+    server.errors[b"abcd"] = ClientError("no method", code="UNIMPLEMENTED")
 
     outcomes = await sender.send(None, [b"a", b"b", b"c", b"d"], in_order=True)
 
-    not_sent = "UNAVAILABLE", True
-    assert described(outcomes) == [b"a", ("UNKNOWN", False), not_sent, not_sent]
-    assert server.requests == [b"abcd", b"a", b"b"]
+    assert described(outcomes) == [b"a", b"b", b"c", b"d"]
+    assert server.requests == [b"abcd", b"a", b"b", b"c", b"d"]
 
 
 @pytest.mark.parametrize(
@@ -91,15 +100,16 @@ async def test_a_refused_series_is_sent_one_at_a_time_up_to_its_first_error(send
         ([b"a", b"b"], "RESOURCE_EXHAUSTED", False),
         ([b"a", b"b"], "UNAVAILABLE", True),
         ([b"a"], "INVALID_ARGUMENT", True),
+        ([b"a"], "UNIMPLEMENTED", True),
     ],
 )
 async def test_no_other_failed_request_is_sent_again(sender, server, commands, code, is_known):
     request = b"".join(commands)
     server.errors[request] = ClientError("failed", code=code, outcome_known=is_known)
 
-    with pytest.raises(ClientError, match="failed"):
-        await sender.send(None, commands, in_order=True)
+    outcomes = await sender.send(None, commands, in_order=True)
 
+    assert described(outcomes) == [(code, is_known)] * len(commands)
     assert server.requests == [request]
 
 

@@ -141,7 +141,7 @@ class ScriptedSender(Sender):
     def disconnect(self):
         self.disconnects += 1
 
-    may_send_directly = commit_here = _send_over_grpc = None
+    may_send_directly = commit_here = _send_over_grpc = _send_all_over_grpc = None
 
 
 class WatchedLock:
