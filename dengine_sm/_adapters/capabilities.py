@@ -237,6 +237,11 @@ class Capabilities(_SupportsRevisions):
         return capabilities
 
 
+def is_offered(read: object) -> bool:
+    """Tell whether a read of `Capabilities` is the machine's, and does not only raise for it."""
+    return not (isinstance(read, partial) and read.func is _raise_missing)
+
+
 def engine_of(machine: object) -> Any:
     """Return a machine's storage engine; None without `SupportsEngine`."""
     owner = offered(machine, SupportsEngine)

@@ -106,7 +106,7 @@ def test_a_chunk_that_cannot_be_made_to_fail_is_not_tested_on_rocksdb(tmp_path):
     ("skip", "verdict"),
     [
         ("not_injected", "passed (not tested: APPLY-3)"),
-        ("not_tested", "incomplete (1 of 26 clauses not tested)"),
+        ("not_tested", "incomplete (1 of 27 clauses not tested)"),
     ],
 )
 def test_the_verdict_names_a_fault_that_was_not_injected(tmp_path, skip, verdict):

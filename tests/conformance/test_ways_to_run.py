@@ -85,8 +85,8 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
         "CRASH-1     a killed machine has the state of its id ... does not apply",
         "",
     ]
-    assert "= 1 passed, 1 skipped, 24 deselected in " in counts
-    assert verdict == "verdict: incomplete (24 of 26 clauses not tested)"
+    assert "= 1 passed, 1 skipped, 25 deselected in " in counts
+    assert verdict == "verdict: incomplete (25 of 27 clauses not tested)"
     assert [rate["items"] for rate in result["apply_rates"]] == [200, 1200]
     page = (tmp_path / "page.html").read_text()
     assert "where the log is cut into chunks" in page
@@ -106,7 +106,7 @@ def test_ctrl_c_ends_the_command_with_a_verdict(tmp_path: Path) -> None:
 
     assert (finished.returncode, finished.stderr) == (130, "interrupted\n")
     assert "KeyboardInterrupt" not in finished.stdout
-    assert finished.stdout.endswith("verdict: incomplete (26 of 26 clauses not tested)\n")
+    assert finished.stdout.endswith("verdict: incomplete (27 of 27 clauses not tested)\n")
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from itertools import accumulate, compress, product
 
 from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._base.signatures import offered
-from dengine_sm.conformance._checks import idle_readers, optional_methods, queries
+from dengine_sm.conformance._checks import gauges, idle_readers, optional_methods, queries
 from dengine_sm.conformance._engine import faults as engine_faults
 from dengine_sm.conformance._engine import operations, races, shared_readers
 from dengine_sm.conformance._engine.operations import run_on_engine
@@ -24,7 +24,7 @@ from dengine_sm.kv import Put, encode_command
 
 
 class ReadChecks:
-    """The checks of READ-1 to READ-5, and SHARE-1."""
+    """The checks of READ-1 to READ-6, and SHARE-1."""
 
     @check("READ-1")
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
@@ -195,6 +195,17 @@ class ReadChecks:
             queries.attack(trial, "query")
             with trial.case(log_to_observe(trial)) as case:
                 expect_whole_chunks(case, query_reads(trial.workload.queries))
+
+    @check("READ-6")
+    def test_read_6_metrics_are_valid_and_change_nothing(self, trial: Trial) -> None:
+        """Call `prometheus_metrics` between chunks, from a thread, and on a large state.
+
+        A node must be able to serve every gauge. The machine must have the same results and state
+        as one that is never asked, and the same snapshot if its snapshots are reproducible.
+        """
+        if Capabilities.of(trial.unstarted, "").prometheus_metrics is None:
+            not_bound("the machine has no prometheus_metrics")
+        gauges.check_gauges(trial)
 
     @check("SHARE-1", needs=Survives.KILL)
     def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:

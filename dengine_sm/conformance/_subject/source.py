@@ -25,6 +25,7 @@ _METHODS = {
     "READ-1": ("get", "apply_chunk get", "write get"),
     "READ-2": ("scan_prefix", "scan_prefix", "view"),
     "READ-5": ("query", "handle_query", ""),
+    "READ-6": ("prometheus_metrics", "prometheus_metrics", ""),
     "READ": ("get", "get", "get"),
     "SHARE": ("", "", "open_shared_reader"),
     "DET-1": ("apply query", "apply_chunk", "write"),
@@ -44,6 +45,7 @@ _CLAUSES_OF_CALLS = {
     "SNAP-2": "load apply_snapshot_from_file reset",
     "READ-1": "get get_many scan_prefix view scan",
     "READ-5": "query handle_query",
+    "READ-6": "prometheus_metrics",
 }
 """For each clause, the methods of a machine or an engine whose hang counts as breaking it."""
 
