@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import HistogramMetricFamily, Metric
 
 from dengine_sm._base.reporting.histogram import BOUNDS_S, buckets_of
 from dengine_sm._rpc.api import node_pb2 as node_pb
@@ -13,6 +13,7 @@ from dengine_sm.application._node_side.state_machine import Application
 from dengine_sm.application._runtime.call_metrics import OUTCOMES, CallMetrics, Series
 from dengine_sm.node import Node
 from dengine_sm.node._internal import machine_of
+from dengine_sm.server._call_counter import calls_family
 
 
 def count_queries(node: Node, request: node_pb.ReportQueriesRequest) -> None:
@@ -50,8 +51,7 @@ def metrics(node: Node) -> Iterator[Metric]:
         counts = totals.setdefault((counted.kind, counted.name), dict.fromkeys(OUTCOMES, 0))
         counts[counted.outcome] = sum(counted.counts)
 
-    text = "Commands, queries, timers and attempts at tasks that have ended."
-    calls = CounterMetricFamily("dengine_sm_calls", text, labels=["kind", "name", "outcome"])
+    calls = calls_family()
     for labels, counts in totals.items():
         for outcome, count in counts.items():
             calls.add_metric([*labels, outcome], count)
