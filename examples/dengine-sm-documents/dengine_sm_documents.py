@@ -17,12 +17,10 @@ overwrite another client's later write. `get` takes an id.
 import hashlib
 import json
 import os
-import re
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,12 +32,14 @@ from dengine_sm import (
     LogId,
     NotRunningError,
     Outcome,
+    Rejected,
     SnapshotError,
     SnapshotMetadata,
     StorageError,
     Survives,
     hookimpl,
     in_thread,
+    reject_deep_json,
 )
 from dengine_sm.snapshots import checksum_of
 
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
 FILE_NAME = "documents.db"
 MAX_DEPTH = 32
 MAX_DIGITS = 20
-STRING_OR_BRACKET = re.compile(r'"(?:[^"\\]++|\\.)*+"?|[][{}]')
-NESTING = {"[": 1, "{": 1, "]": -1, "}": -1}
 
 
 @dataclass
@@ -79,14 +77,13 @@ def parse_integer(text: str) -> int:
 
 def parse(data: bytes) -> dict[str, Any]:
     """Decode a command, or raise `RejectedError`."""
-    with suppress(ValueError):  # its text varies between Python versions, so it is no result
-        text = data.decode()
-        depths = accumulate(NESTING.get(token, 0) for token in STRING_OR_BRACKET.findall(text))
-        if max(depths, default=0) <= MAX_DEPTH:
-            command = json.loads(text, parse_int=parse_integer)
-            encode(command)  # refuses NaN and infinity
-            if isinstance(command, dict) and isinstance(command.get("id"), str):
-                return command | {"id": command["id"].encode()}
+    # The text of a ValueError varies between Python versions, so it is no result.
+    with suppress(ValueError, Rejected):
+        reject_deep_json(data, max_depth=MAX_DEPTH)
+        command = json.loads(data.decode(), parse_int=parse_integer)
+        encode(command)  # refuses NaN and infinity
+        if isinstance(command, dict) and isinstance(command.get("id"), str):
+            return command | {"id": command["id"].encode()}
     raise RejectedError("malformed command")
 
 

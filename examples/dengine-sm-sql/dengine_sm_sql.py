@@ -26,7 +26,7 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any
 
-from dengine_sm import Backend, Rejected, SimpleStateMachine, hookimpl
+from dengine_sm import Backend, Rejected, SimpleStateMachine, hookimpl, reject_deep_json
 
 # Other statements, such as PRAGMA, ATTACH and BEGIN, change the connection, which is not saved.
 STATEMENTS = "SELECT|VALUES|WITH|INSERT|REPLACE|UPDATE|DELETE|CREATE|ALTER|DROP"
@@ -38,6 +38,14 @@ BUILT_IN = ("json_each", "json_tree", "jsonb_each", "jsonb_tree", "pragma_table_
 VOLATILE = "SELECT name, narg FROM pragma_function_list WHERE type = 's' AND NOT flags & 2048"
 DATES = ["date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"]
 CLOCK = r"(?i)\b(now|localtime|utc|subsec|subsecond)\b"
+
+
+def parse(command: bytes) -> Any:
+    """Return a command as a list of its statement and its parameters."""
+    if not command.startswith(b"["):
+        return [command.decode()]
+    reject_deep_json(command)
+    return json.loads(command)
 
 
 class Database(SimpleStateMachine):
@@ -61,7 +69,7 @@ class Database(SimpleStateMachine):
         """Run a statement, and return its rows."""
         self._refusal, self._written, self._is_limited = "", set[str](), False
         try:
-            sql, *parameters = json.loads(command) if command[:1] == b"[" else [command.decode()]
+            sql, *parameters = parse(command)
             if not re.match(rf"(?is)(?>\s|--.*?\n|/\*.*?\*/)*({STATEMENTS})\b", sql):
                 raise Rejected(f"expected a statement that begins with {STATEMENTS}")
             if local := re.search(LOCAL, sql):
@@ -74,7 +82,7 @@ class Database(SimpleStateMachine):
                 self._is_limited = False
                 for table in sorted(self._written):
                     self.check(table)
-        except (sqlite3.Error, ValueError, TypeError, OverflowError, RecursionError) as exc:
+        except (sqlite3.Error, ValueError, TypeError, OverflowError) as exc:
             raise Rejected(self._refusal or str(exc)) from exc
         return json.dumps(rows, default=bytes.hex).encode() if rows else b"[]"
 
