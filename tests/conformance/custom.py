@@ -213,7 +213,7 @@ class TrustsTheTypeOfAField(Bank):
 
 
 class OverflowsItsStack(Bank):
-    clause, finding = "APPLY-5", "RecursionError"
+    clause, finding = "APPLY-5", "(?s)RecursionError.*advice .*reject_deep_json"
 
     def parse(self, data):
         with suppress(ValueError):
@@ -240,7 +240,7 @@ class SnapshotsNoSurrogate(Bank):
 
 
 class CopiesADeepNote(Bank):
-    clause, finding = "APPLY-5", "RecursionError"
+    clause, finding = "APPLY-5", "(?s)RecursionError.*advice .*reject_deep_json"
 
     def is_note(self, note):
         return True
