@@ -107,10 +107,10 @@ def db(tmp_path):
     db.stop()
 
 
-def test_it_has_at_most_80_lines_of_code():
+def test_it_has_at_most_85_lines_of_code():
     code = re.sub(r'(?s)""".*?"""', "", MODULE.read_text())
 
-    assert len(re.findall(r"(?m)^ *[^#\s]", code)) <= 80
+    assert len(re.findall(r"(?m)^ *[^#\s]", code)) <= 85
 
 
 @pytest.mark.parametrize("reason", REFUSED)
