@@ -1,0 +1,414 @@
+"""An HTTP query has an `ETag`, and waits for a change with `If-None-Match` and `Prefer: wait`."""
+
+import asyncio
+import json
+import shutil
+import threading
+from contextlib import asynccontextmanager
+
+import attrs
+import h11
+import pytest
+from support.cut_off_logs import cluster_of  # noqa: F401 - a fixture
+from support.lines import Lines, node_of
+from support.polling import skip_time, until_async
+
+from dengine_sm import Machine, Node, QueryError, Rejected, SimpleStateMachine, command, query
+from dengine_sm._rpc import Limits
+from dengine_sm.config import ServerSection
+from dengine_sm.kv._users import User, Users, hash_token
+from dengine_sm.node._internal import core_of
+from dengine_sm.server import Access, NodeServer
+from dengine_sm.server._waits import LONGEST_WAIT_S
+
+TAG_OF_NOTHING = '"e3b0c44298fc1c149afbf4c8996fb924"'
+WAIT = ("Prefer", "wait=100")
+
+
+class Note(SimpleStateMachine):
+    """Keeps its last command."""
+
+    text = b""
+
+    def apply(self, command):
+        self.text = command
+
+    def query(self, query):
+        if self.text == b"refuse":
+            raise QueryError("refused")
+        if self.text == b"crash":
+            raise KeyError("a bug")
+        return self.text
+
+    def save(self, path):
+        path.write_bytes(self.text)
+
+    def load(self, path):
+        self.text = path.read_bytes()
+
+
+class TypedNote(Machine):
+    text: str = ""
+
+    @command
+    def write(self, text: str) -> None:
+        self.text = text
+
+    @query
+    def read(self, prefixes: list[str]) -> str:
+        if self.text == "refuse":
+            raise Rejected("refused")
+        if self.text == "crash":
+            raise KeyError("a bug")
+        return prefixes.pop() + self.text
+
+
+@attrs.frozen
+class Response:
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+async def send(address, path, *headers, method="GET", body=b""):
+    """Send a request by HTTP/1.1. If this is cancelled, the connection is closed."""
+    reader, writer = await asyncio.open_connection(*address.split(":"))
+    try:
+        http = h11.Connection(h11.CLIENT)
+        fields = [("Host", address), ("Content-Length", str(len(body))), *headers]
+        writer.write(http.send(h11.Request(method=method, target=path, headers=fields)) + body)
+
+        events = []
+        while not isinstance(event := http.next_event(), h11.EndOfMessage):
+            if event is h11.NEED_DATA:
+                http.receive_data(await reader.read(1 << 16))
+            else:
+                events.append(event)
+    finally:
+        writer.close()
+
+    head, *parts = events
+    fields = {name.decode(): value.decode() for name, value in head.headers}
+    return Response(head.status_code, fields, b"".join(part.data for part in parts))
+
+
+@attrs.frozen
+class Served:
+    node: Node
+    server: NodeServer
+    is_typed: bool = False
+
+    async def write(self, text):
+        if self.is_typed:
+            await self.node.execute(TypedNote.write, text)
+        else:
+            await self.node.propose(text.encode())
+
+    async def ask(self, *headers, method="GET"):
+        if self.is_typed:
+            path, parameters, body = "/machine/queries/read", '?prefixes=[""]', b'{"prefixes":[""]}'
+        else:
+            path, parameters, body = "/query", "?q=", b""
+
+        if method == "POST":
+            headers += (("Content-Type", "application/json"),)
+            return await send(self.server.address, path, *headers, method=method, body=body)
+        return await send(self.server.address, path + parameters, *headers, method=method)
+
+    def count_watches(self):
+        watched = core_of(self.node).watched_queries
+        return len(watched.of_machine._rows.waiting) + sum(map(len, watched._waiting.values()))
+
+    def count_waits(self):
+        """Count the watches that have got their first result, and wait for another."""
+        watched = core_of(self.node).watched_queries
+        watches = [watch for watches in watched._waiting.values() for watch in watches]
+        answered = sum(watch.answer is not None for watch in watches)
+        return answered + len(watched.of_machine._rows.waiting)
+
+    async def begin_wait(self, *headers, method="GET"):
+        """Return the task of a request that waits for a change of the present result."""
+        tag = (await self.ask(*headers)).headers["etag"]
+        before = self.count_waits()
+        request = self.ask(("If-None-Match", tag), WAIT, *headers, method=method)
+        waiting = asyncio.create_task(request)
+        await until_async(lambda: self.count_waits() > before)
+        return waiting
+
+
+@asynccontextmanager
+async def serving(machine, directory, **options):
+    async with node_of(machine, directory) as node, NodeServer(node, **options) as server:
+        yield Served(node, server, is_typed=machine is TypedNote)
+
+
+@pytest.fixture
+async def note(tmp_path):
+    async with serving(Note, tmp_path) as served:
+        yield served
+
+
+@pytest.fixture(params=[Note, TypedNote])
+async def any_note(request, tmp_path):
+    async with serving(request.param, tmp_path, max_answer_bytes=1000) as served:
+        yield served
+
+
+@pytest.mark.parametrize("method", ["GET", "POST", "HEAD"])
+@pytest.mark.parametrize("machine", [Note, Lines, TypedNote])
+async def test_a_wait_ends_with_the_changed_result(tmp_path, machine, method):
+    async with serving(machine, tmp_path) as served:
+        waiting = await served.begin_wait(method=method)
+
+        await served.write("news")
+        observed = await waiting
+
+        expected = await served.ask(method=method)
+        assert (observed.status, observed.body) == (200, expected.body)
+        assert observed.headers == expected.headers | {"preference-applied": "wait=100"}
+        assert b"news" in observed.body or method == "HEAD"
+        assert served.count_watches() == 0
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_a_wait_without_a_change_ends_with_304(any_note, method):
+    await any_note.write("same")
+    tag = (await any_note.ask()).headers["etag"]
+    waiting = await any_note.begin_wait(method=method)
+
+    await any_note.write("same")
+    skip_time(100)
+
+    headers = {"etag": tag, "cache-control": "no-store", "preference-applied": "wait=100"}
+    assert await waiting == Response(304, headers, b"")
+    assert any_note.count_watches() == 0
+
+
+async def test_a_change_before_the_wait_is_answered_at_once(any_note):
+    tag = (await any_note.ask()).headers["etag"]
+    await any_note.write("news")
+
+    observed = await any_note.ask(("If-None-Match", tag), WAIT)
+
+    assert observed.status == 200
+    assert b"news" in observed.body
+
+
+async def test_a_change_just_after_the_first_result_is_not_missed(tmp_path, monkeypatch):
+    has_read, may_answer = threading.Event(), threading.Event()
+
+    def answer_late(self, query, read=Lines.handle_query):
+        answer = read(self, query)
+        has_read.set()
+        assert may_answer.wait(60)
+        return answer
+
+    monkeypatch.setattr(Lines, "handle_query", answer_late)
+    async with serving(Lines, tmp_path) as served:
+        waiting = asyncio.create_task(served.ask(("If-None-Match", TAG_OF_NOTHING), WAIT))
+        await until_async(has_read.is_set)
+
+        await served.write("news")
+        may_answer.set()
+
+        assert (await waiting).body == b"news"
+
+
+async def test_a_result_that_has_changed_back_is_no_change(note):
+    waiting = await note.begin_wait()
+
+    await note.node.propose_many([b"other", b""])
+    await note.write("news")
+
+    assert (await waiting).body in (b"other", b"news")
+
+
+@pytest.mark.parametrize("size", [1, 300_000])
+async def test_a_tag_depends_only_on_the_result(tmp_path, size):
+    tags = []
+    for directory, texts in {"a": "xyx", "b": "y"}.items():
+        async with serving(Note, tmp_path / directory) as served:
+            for text in texts:
+                await served.write(text.rjust(size))
+                tags.append((await served.ask()).headers["etag"])
+
+    x_tag, y_tag, *_ = tags
+    assert x_tag != y_tag
+    assert tags == [x_tag, y_tag, x_tag, y_tag]
+
+
+async def test_if_none_match_is_a_list_of_strong_or_weak_tags(note):
+    tag = TAG_OF_NOTHING
+    statuses = {
+        (tag,): 304,
+        (f"W/{tag}",): 304,
+        (tag.strip('"'),): 304,
+        (f'"a,b" , ,W/"c",{tag}',): 304,
+        (tag, '"other"'): 304,
+        ("*",): 304,
+        ('"*"',): 200,
+        ('"a,*,b"',): 200,
+        (tag.upper(),): 200,
+        (tag[:-2] + '"',): 200,
+        ("",): 200,
+        ('"',): 200,
+    }
+
+    for lines, status in statuses.items():
+        observed = await note.ask(*[("If-None-Match", line) for line in lines])
+
+        assert (observed.status, observed.headers["etag"]) == (status, tag), lines
+        assert "preference-applied" not in observed.headers
+
+
+async def test_the_first_wait_among_the_preferences_counts(note):
+    applied = {
+        ("wait=0",): "wait=0",
+        ('respond-async, WAIT = "007"; a=b',): "wait=7",
+        ("wait=1, wait=2",): "wait=1",
+        ("wait=3", "return=minimal"): "wait=3",
+        ('a="\\", wait=1", b; wait=2, wait=4',): "wait=4",
+        ("wait=" + "9" * 5000,): "wait=120",
+        ("wait=soon, wait=2",): None,
+        ("await=1",): None,
+        ("wait",): None,
+        ("wait=-1",): None,
+        ("wait=1.5",): None,
+        ("wait=inf",): None,
+    }
+
+    for lines, expected in applied.items():
+        observed = await note.ask(("If-None-Match", '"old"'), *[("Prefer", line) for line in lines])
+
+        assert (observed.status, observed.headers.get("preference-applied")) == (200, expected)
+
+
+async def test_a_request_without_a_tag_does_not_wait(note):
+    observed = await note.ask(WAIT)
+
+    assert (observed.status, observed.headers.get("preference-applied")) == (200, None)
+
+
+async def test_a_wildcard_waits_through_every_change(note):
+    waiting = asyncio.create_task(note.ask(("If-None-Match", "*"), WAIT))
+    await until_async(note.count_waits)
+
+    await note.write("news")
+    skip_time(100)
+
+    assert (await waiting).status == 304
+
+
+@pytest.mark.parametrize("text", ["refuse", "crash", "long" * 300], ids=lambda text: text[:6])
+async def test_an_error_ends_a_wait_as_it_ends_a_plain_query(any_note, text):
+    waiting = await any_note.begin_wait()
+
+    await any_note.write(text)
+
+    expected = await any_note.ask()
+    assert expected.status >= 400
+    assert "etag" not in expected.headers
+    assert await waiting == expected
+    assert await any_note.ask(("If-None-Match", "*"), WAIT) == expected
+    assert any_note.count_watches() == 0
+
+
+@pytest.mark.parametrize("machine", ["memory", TypedNote])
+async def test_a_machine_without_handle_query_refuses_a_wait(tmp_path, machine):
+    async with serving(machine, tmp_path) as served:
+        observed = await send(served.server.address, "/query?q=", ("If-None-Match", "*"), WAIT)
+
+    assert observed.status == 501
+
+
+async def test_a_caller_that_leaves_leaves_no_watch(any_note):
+    waiting = await any_note.begin_wait()
+
+    waiting.cancel()
+
+    await until_async(lambda: any_note.count_watches() == 0, timeout_s=30)
+
+
+@pytest.mark.parametrize("ending", ["change", "error", "time"])
+@pytest.mark.parametrize(("name", "role", "status"), [("bob", "read:", 401), ("ann", "call:", 403)])
+async def test_a_revoked_user_learns_nothing(tmp_path, monkeypatch, ending, name, role, status):
+    def allow_only(name, role):
+        user = User(name, (role,), "", (hash_token(name),))
+        users = Users().with_named_roles([role]).with_user(user)
+        monkeypatch.setattr(Lines, "stored_users", users.to_command())
+
+    allow_only("ann", "read:")
+    async with node_of(Lines, tmp_path) as node:
+        access = Access(ServerSection(root_token="r" * 30), node)
+        async with NodeServer(node, access=access, max_answer_bytes=1000) as server:
+            served = Served(node, server)
+            waiting = await served.begin_wait(("Authorization", "Bearer ann"))
+
+            allow_only(name, role)
+            if ending == "time":
+                skip_time(100)
+            else:
+                await served.write("news" if ending == "change" else "long" * 300)
+
+            observed = await waiting
+            assert (observed.status, observed.headers.get("etag")) == (status, None)
+            assert (await served.ask(("If-None-Match", "*"), WAIT)).status == 401
+
+
+@pytest.mark.parametrize("stopped", ["server", "node"])
+async def test_a_stop_ends_a_wait_and_is_not_delayed(any_note, stopped):
+    waiting = await any_note.begin_wait()
+
+    async with asyncio.timeout(30):
+        await (any_note.server.stop(grace_s=60) if stopped == "server" else any_note.node.stop())
+
+    observed = await waiting
+    assert (observed.status, json.loads(observed.body)["error"]) == (503, "Unavailable")
+    assert any_note.count_watches() == 0
+
+
+async def test_a_wait_follows_other_hosts_until_its_own_is_cut_off(cluster_of):  # noqa: F811
+    async with cluster_of(Note) as cluster:
+        first, second = map(Served, cluster.nodes, cluster.servers)
+        waiting = await first.begin_wait()
+        await second.write("news")
+        assert await waiting == await second.ask(("If-None-Match", TAG_OF_NOTHING), WAIT)
+
+        waiting = await first.begin_wait()
+        await cluster.cut()
+
+        assert (await waiting).status == 503
+        assert (await first.ask(("If-None-Match", "*"), WAIT)).status == 503
+        assert first.count_watches() == 0
+
+
+def test_the_longest_wait_ends_before_a_connection_counts_as_idle():
+    assert Limits().idle_s / 2 > LONGEST_WAIT_S
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+@pytest.mark.parametrize("ending", ["change", "time", "kill", "stop"])
+async def test_curl_waits_over_http2(note, ending):
+    curl = await asyncio.create_subprocess_exec(
+        *("curl", "--silent", "--include", "--http2-prior-knowledge", "--noproxy", "*"),
+        *("-H", f"If-None-Match: {TAG_OF_NOTHING}", "-H", "Prefer: wait=100"),
+        f"http://{note.server.address}/query?q=&consistency=eventual",
+        stdout=asyncio.subprocess.PIPE,
+    )
+    await until_async(note.count_waits)
+
+    match ending:
+        case "change":
+            await note.write("news")
+        case "time":
+            skip_time(100)
+        case "kill":
+            curl.kill()
+        case "stop":
+            await note.server.stop(grace_s=60)
+    output, _ = await curl.communicate()
+
+    expected = {"change": b"HTTP/2 200", "time": b"HTTP/2 304", "kill": b"", "stop": b"HTTP/2 503"}
+    assert output[:10] == expected[ending]
+    assert output.endswith(b"news") == (ending == "change")
+    await until_async(lambda: note.count_watches() == 0, timeout_s=30)
