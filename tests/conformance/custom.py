@@ -538,6 +538,42 @@ class ExecutesACommandAsAQuery(QueryBank):
         return super().least(query)
 
 
+class GaugedBank(Bank):
+    def prometheus_metrics(self):
+        balances = [account[1] for account in self.now()[1].values()]
+        return {"bank_accounts": len(balances), "bank_is_empty": not balances}
+
+
+class DrawsANumberForItsGauges(GaugedBank):
+    clause, finding = "READ-6", r"after prometheus_metrics\(\)"
+
+    def prometheus_metrics(self):
+        self.opened += 1
+        return super().prometheus_metrics()
+
+
+class AveragesNoAccounts(GaugedBank):
+    clause, finding = "READ-6", r"(?s)ZeroDivisionError.*custom.py:\d+"
+
+    def prometheus_metrics(self):
+        balances = [account[1] for account in self.now()[1].values()]
+        return {"bank_mean_balance": sum(balances) / len(balances)}
+
+
+class LabelsItsGauges(GaugedBank):
+    clause, finding = "READ-6", "without labels"
+
+    def prometheus_metrics(self):
+        return {f'bank_balance{{name="{name}"}}': one[1] for name, one in self.now()[1].items()}
+
+
+class HasAGaugeForEachAccount(GaugedBank):
+    clause, finding = "READ-6", "at most 1000 gauges"
+
+    def prometheus_metrics(self):
+        return {f"bank_balance_{one[0]}": one[1] for one in self.now()[1].values()}
+
+
 class DecodesAnyKey(Bank):
     clause, finding = "READ-3", "a hostile key\n.*\n.*UnicodeDecodeError"
 

@@ -69,6 +69,7 @@ def test_a_sound_machine_passes_with_a_derived_large_state(name, tmp_path):
     ("name", "clause"),
     [
         ("QueryBank", "READ-5"),
+        ("GaugedBank", "READ-6"),
         ("Bank", "READ-3"),
         ("JournalBank", "READ-4"),
         ("JournalBank", "CRASH-4"),
