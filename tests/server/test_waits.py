@@ -214,13 +214,26 @@ async def test_a_change_just_after_the_first_result_is_not_missed(tmp_path, monk
         assert (await waiting).body == b"news"
 
 
-async def test_a_result_that_has_changed_back_is_no_change(note):
-    waiting = await note.begin_wait()
+async def test_a_result_that_has_changed_back_is_no_change(any_note):
+    await any_note.write("first")
+    known = ("If-None-Match", (await any_note.ask()).headers["etag"])
+    await any_note.write("other")
+    await any_note.write("first")
 
-    await note.node.propose_many([b"other", b""])
-    await note.write("news")
+    assert (await any_note.ask(known)).status == 304
 
-    assert (await waiting).body in (b"other", b"news")
+
+async def test_a_wait_goes_on_among_results_that_the_caller_has(any_note):
+    await any_note.write("other")
+    other = ("If-None-Match", (await any_note.ask()).headers["etag"])
+    await any_note.write("first")
+    waiting = await any_note.begin_wait(other)
+
+    for text in ("other", "first", "news"):
+        await any_note.write(text)
+        await any_note.ask()
+
+    assert b"news" in (await waiting).body
 
 
 @pytest.mark.parametrize("size", [1, 300_000])
@@ -367,6 +380,7 @@ async def test_a_stop_ends_a_wait_and_is_not_delayed(any_note, stopped):
     assert any_note.count_watches() == 0
 
 
+@pytest.mark.slow
 async def test_a_wait_follows_other_hosts_until_its_own_is_cut_off(cluster_of):  # noqa: F811
     async with cluster_of(Note) as cluster:
         first, second = map(Served, cluster.nodes, cluster.servers)
