@@ -6,7 +6,6 @@ import pickle
 import tracemalloc
 from contextlib import suppress
 
-import msgspec
 import pydantic
 import pytest
 from hypothesis import given, settings
@@ -26,7 +25,11 @@ ENCODINGS = [
 ]
 # In UTF-16 and UTF-32, the last five characters have the bytes of quotes, brackets and backslashes.
 TEXTS = st.text('"\\[]{}a\n\0\ud800\udc00\u2200\u5b5b\u5d5d\u5c5c\u0122', max_size=6)
-PARSERS = [json.loads, msgspec.json.decode, pydantic.TypeAdapter(pydantic.JsonValue).validate_json]
+PARSERS = [json.loads, pydantic.TypeAdapter(pydantic.JsonValue).validate_json]
+with suppress(ImportError):  # the environments of other Pythons may lack msgspec
+    import msgspec
+
+    PARSERS.append(msgspec.json.decode)
 
 
 def is_accepted(command, **options):
@@ -116,7 +119,7 @@ def test_what_is_accepted_can_be_parsed_and_saved(decoy, is_escaped, level, dept
         return
 
     for parse in PARSERS:
-        with suppress(ValueError, msgspec.DecodeError):
+        with suppress(ValueError):
             value = parse(command)
             assert depth_of(value) <= 128
             assert json.loads(json.dumps(value, indent=0)) is not None
