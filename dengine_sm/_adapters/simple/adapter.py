@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._adapters.simple.deadlines import Alarm
 from dengine_sm._adapters.simple.definition import CONTRACT, DECLARATIONS
 from dengine_sm._adapters.simple.losses import WATCHES
 from dengine_sm._adapters.simple.metrics import offered_metrics
@@ -155,6 +156,11 @@ async def apply_timed(
     if watch:
         watch.origins.note(machine, by_commands=True)
     return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))
+
+
+def alarm_of(machine: object) -> Alarm | None:
+    """Return the alarm of a four-method machine that has `on_deadline`; None for any other."""
+    return machine.runner.alarm if isinstance(machine, Adapter) else None
 
 
 def command_began_s(machine: StateMachine) -> float:

@@ -45,7 +45,12 @@ class HasDeadlines(Protocol):
 
 def is_woken(cls: type) -> bool:
     """Tell whether a class has both `next_deadline` and `on_deadline`."""
-    return hasattr(cls, "next_deadline") and callable(getattr(cls, "on_deadline", None))
+    return has_next_deadline(cls) and callable(getattr(cls, "on_deadline", None))
+
+
+def has_next_deadline(cls: type) -> bool:
+    """Tell whether a class has a `next_deadline`, even one that is no method by mistake."""
+    return getattr(cls, "next_deadline", None) is not None
 
 
 def deadline_findings(cls: type) -> list[str]:
@@ -119,16 +124,19 @@ class Alarm:
         """When the node should append an entry, as of the latest chunk. Any thread may read it."""
         self.was_left_due = False
         """Whether `on_deadline` has left the deadline due at the latest entry."""
+        self.is_waking = False
+        """Whether `on_deadline`, or the `next_deadline` after it, is running or has raised."""
 
     def reset(self, machine: HasDeadlines) -> None:
         """Begin with a state that was just created or loaded."""
         self.due_ms = deadline_of(machine)
         self.wake_ms = self.due_ms
         self.was_left_due = False
+        self.is_waking = False
 
-    def is_due(self, entry: Entry) -> bool:
-        """Tell whether the deadline is at or before an entry."""
-        return self.due_ms is not None and self.due_ms <= entry.elapsed_ms
+    def is_due(self, elapsed_ms: int) -> bool:
+        """Tell whether an entry with this time would call `on_deadline`."""
+        return self.due_ms is not None and self.due_ms <= elapsed_ms
 
     def after_chunk(self, machine: HasDeadlines, last: Entry) -> None:
         """Set `wake_ms`, and warn of a deadline that does not work as its author means it to."""
@@ -137,7 +145,7 @@ class Alarm:
             # This stops no node, because a client may have asked for such a long delay.
             warn_once("dengine_sm.node", "%s.%s", name, IS_WALL_CLOCK)
 
-        if not (self.was_left_due and self.is_due(last)):
+        if not (self.was_left_due and self.is_due(last.elapsed_ms)):
             self.wake_ms = self.due_ms
         elif has_other_rules(machine, last):
             self.wake_ms = None  # the version entry of the switch wakes the machine

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import cast
 
+from dengine_sm._adapters.simple.adapter import alarm_of
 from dengine_sm.conformance._checks import hash_seeds
+from dengine_sm.conformance._checks.deadlines import check_deadlines
 from dengine_sm.conformance._faults.nondeterminism import apply_watched
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._life.twin import live_beside_a_twin
@@ -78,7 +80,13 @@ class DeterminismChecks:
         """Let keys and sessions expire, one by one and many at once, while wall clocks jump.
 
         Replicas must also agree on the optional `next_deadline` after a restart and an install.
+        With `on_deadline`, it must change nothing and not follow the wall clock, and no deadline
+        may stay due.
         """
+        if alarm_of(trial.unstarted) is not None:
+            check_deadlines(trial)
+            return
+
         if not trial.is_key_value:
             if trial.logs_effects or not hasattr(trial.unstarted, "next_deadline"):
                 not_bound("the machine is not key-value, and has no deadlines of its own")

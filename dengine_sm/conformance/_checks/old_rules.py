@@ -17,6 +17,7 @@ from pathlib import Path
 
 import attrs
 
+from dengine_sm._adapters.simple.adapter import alarm_of
 from dengine_sm.conformance._checks.conversions import (
     OldSnapshot,
     Stage,
@@ -27,19 +28,21 @@ from dengine_sm.conformance._checks.conversions import (
     shown_result,
     without_reasons,
 )
+from dengine_sm.conformance._commands.times import DAY_MS, shown_duration
 from dengine_sm.conformance._harness.findings import Finding, differ, shown_apart
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.earlier_code import EarlierCode, under_format
 from dengine_sm.conformance._subject.example_commands import at_once
 from dengine_sm.conformance._subject.source import source_of
 from dengine_sm.conformance._subject.trial import Case, Trial
-from dengine_sm.contract import ApplyResult
+from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import QueryError, StorageError
 
 _REPLAY = "a replay"
 _LOAD = "a load"
 _ON_DISK = "a start on the old state"
+_WAIT_MS = 366 * DAY_MS
 
 
 @attrs.frozen
@@ -83,6 +86,20 @@ def commands_that_stop(trial: Trial, earlier: EarlierCode) -> set[bytes]:
     return stopping
 
 
+def _after_deadlines(last: Entry, log: Sequence[Entry]) -> list[Entry]:
+    """Return an empty entry long after `last`, and the commands of `log` again at that time.
+
+    Their answers show whether both versions have done the same at their deadlines.
+    """
+    time_ms = last.time_ms + _WAIT_MS
+    elapsed_ms = last.elapsed_ms + _WAIT_MS
+    commands = [b"", *(entry.data for entry in log)]
+    return [
+        Entry(index, last.term, time_ms, elapsed_ms, command)
+        for index, command in enumerate(commands, last.index + 1)
+    ]
+
+
 class Upgrade:
     """Runs one history on the old code, and on the new code by each route.
 
@@ -102,6 +119,11 @@ class Upgrade:
         # The empty entry keeps the chunk from being empty, if shrinking has removed its commands.
         empty = attrs.evolve(case.log[-1], index=len(case.log) + 1, data=b"")
         later = [*case.log[count:], empty]
+        self._waits_until = 0
+        """The log index of the entry that lets all deadlines come under the old format, if any."""
+        if alarm_of(self._trial.unstarted) is not None:
+            self._waits_until = empty.index + 1
+            later += _after_deadlines(empty, case.log)
         self._after = under_format(self._format, later)
 
         last = self._after[-1]
@@ -280,8 +302,13 @@ class Upgrade:
 
     def _history(self) -> list[str]:
         def lines(chunk: EntryBlock) -> list[str]:
-            commands = (self._case.describe(entry.data) for entry in chunk if entry.data)
-            return [f"apply({command}), with entry.format {chunk.format!r}" for command in commands]
+            steps = []
+            for entry in chunk:
+                if entry.data:
+                    steps.append(f"apply({self._case.describe(entry.data)})")
+                elif entry.index == self._waits_until:
+                    steps.append(f"{shown_duration(_WAIT_MS)} pass")
+            return [f"{step}, with entry.format {chunk.format!r}" for step in steps]
 
         snapshot = f"the code of {self._format!r} saves a snapshot"
         return [*lines(self._before), snapshot, *lines(self._after), *lines(self._switched)]

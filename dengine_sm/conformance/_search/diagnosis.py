@@ -187,7 +187,9 @@ class Diagnosis:
         unread = len(self.log) - _MOST_READS
         self.states = [driver.state(self._reads) if unread <= 0 else {}]
         results: list[ApplyResult] = []
+        may_expire = []
         for entry in self.log:
+            may_expire.append(driver.may_expire(entry.elapsed_ms))
             results += driver.apply(EntryBlock.of([entry]))
             self.states.append(driver.state(self._reads) if entry.index >= unread else {})
 
@@ -198,7 +200,9 @@ class Diagnosis:
         )
         case.expect_same(f"{what} a later answer", self._state, driver.state(self._reads), sides)
 
-        for position in () if case.findings or driver.has_deadlines else self.still_rejections():
+        for position in () if case.findings else self.still_rejections():
+            if may_expire[position]:
+                continue
             if self.states[position] and differ(*self.states[position : position + 2]):
                 self._trial.clause = "APPLY-5"
                 case.history = []

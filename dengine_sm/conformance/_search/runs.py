@@ -244,7 +244,8 @@ class Run:
 
         # The first command at a later time may let something expire, even if it is rejected. So the
         # state is compared only if a command was already accepted at the present time.
-        is_still = self._accepted_at_ms == self.time_ms and not driver.has_deadlines
+        elapsed_ms = 1 + self.time_ms - FIRST_TIME_MS
+        is_still = self._accepted_at_ms == self.time_ms and not driver.may_expire(elapsed_ms)
         is_watched = self._is_watchful and is_still and len(self._log) < _MOST_WATCHED
         before = self._state(driver) if is_watched and not step.is_query else None
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._adapters.simple.adapter import Adapter, alarm_of
 from dengine_sm._base.concurrency.threads import awaited
 from dengine_sm._base.signatures import attribute, offered
 from dengine_sm.conformance._harness.findings import Finding
@@ -202,8 +202,19 @@ class Driver:
 
     def is_due(self, elapsed_ms: int) -> bool:
         """Tell whether the machine has a deadline that an entry at `elapsed_ms` would reach."""
+        if (alarm := alarm_of(self.machine)) is not None:
+            return alarm.is_due(elapsed_ms)
+
         due_ms = read(self.machine, "next_deadline") if self.has_deadlines else None
         return due_ms is not None and due_ms <= elapsed_ms
+
+    def may_expire(self, elapsed_ms: int) -> bool:
+        """Tell whether a further entry at the latest entry's time may change the state by itself.
+
+        Only a machine with `on_deadline` does so exactly when its deadline is due.
+        """
+        alarm = alarm_of(self.machine)
+        return self.has_deadlines if alarm is None else alarm.is_due(elapsed_ms)
 
     def state(self, more: Reads | None = None) -> dict[str, Any]:
         """Return the answer of each read in `self.reads` and in `more`, by the read's name."""
