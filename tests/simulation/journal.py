@@ -15,6 +15,8 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import turns
 from dengine_sm.node._versions.refusals import OutvotedError
 
+_CLEARING_MS = 3000
+
 
 def _compute():
     if current():  # the loader tries the class outside the world
@@ -84,8 +86,43 @@ class DearerUncomparedLines(DearerLines):
     has_reproducible_snapshots = False
 
 
-async def _lines_on(host):
-    return json.loads(await host.call(lambda node: node.query_bytes(b"")))
+class Clearing:
+    """Makes a class of lines clear each line at a deadline, and note the entry and the fee."""
+
+    cleared = ()
+
+    def next_deadline(self):
+        waiting = [line for line in self.lines if line][len(self.cleared) :]
+        return waiting[0][2] + _CLEARING_MS if waiting else None
+
+    def on_deadline(self):
+        entry = self.entry
+        while (due_ms := self.next_deadline()) is not None and due_ms <= entry.elapsed_ms:
+            self.cleared = [*self.cleared, [entry.index, entry.elapsed_ms, self.fee()]]
+
+    def query(self, query):
+        return json.dumps(self.cleared).encode() if query == b"cleared" else super().query(query)
+
+    def save(self, path):
+        _compute()
+        path.write_text(json.dumps({"lines": self.lines, "cleared": self.cleared}))
+
+    def load(self, path):
+        super().load(path)
+        if isinstance(self.lines, dict):  # a version without deadlines saves only its lines
+            vars(self).update(self.lines)
+
+
+class ClearedLines(Clearing, Lines):
+    pass
+
+
+class DearerClearedLines(Clearing, DearerLines):
+    pass
+
+
+async def _lines_on(host, query=b""):
+    return json.loads(await host.call(lambda node: node.query_bytes(query)))
 
 
 class Journal(Workload):
@@ -139,10 +176,22 @@ class Journal(Workload):
         stored = {at: line for at, line in enumerate(lines, 1) if at in self._answers}
         Promise.DURABLE.check_equal(self._answers, stored)
 
+        if issubclass(self.releases[-1], Clearing):
+            await self._check_cleared(lines)
+
         for host in self.cluster.hosts:
             status = host.service.node.status()
             alarm = status.divergence or status.replay_difference
             Promise.SAME_STATE.check(not alarm, alarm)
+
+    async def _check_cleared(self, lines):
+        await asyncio.sleep(_CLEARING_MS / 1000 + 1)  # a late request may have added the last line
+        cleared, *others = [await _lines_on(host, b"cleared") for host in self.cluster.hosts]
+        Promise.SAME_STATE.check(others == [cleared] * len(others), "different cleared lines")
+        Promise.TIMER_ONCE.check(len(cleared) == len(lines), f"{len(cleared)} of {len(lines)}")
+
+        for (number, _, added_ms, _), (_, cleared_ms, _) in zip(lines, cleared, strict=False):
+            Promise.TIMER_NOT_EARLY.check(cleared_ms >= added_ms + _CLEARING_MS, f"line {number}")
 
     async def damage(self):
         services = [host.service for host in self.cluster.hosts]
@@ -181,5 +230,5 @@ class Upgrade(Journal):
 
     def __init__(self, cluster):
         super().__init__(cluster)
-        pairs = (Lines, DearerLines), (UncomparedLines, DearerUncomparedLines)
+        pairs = (ClearedLines, DearerClearedLines), (UncomparedLines, DearerUncomparedLines)
         self.releases = dice().choice(pairs)

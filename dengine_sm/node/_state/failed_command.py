@@ -8,7 +8,7 @@ from traceback import walk_tb
 
 import attrs
 
-from dengine_sm._adapters.simple.boundary import entry_that_raised
+from dengine_sm._adapters.simple.boundary import entry_that_raised, has_raised_at_deadline
 from dengine_sm._base.reporting.short_traceback import one_line
 from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm._base.signatures import class_of
@@ -43,6 +43,8 @@ class FailedCommand:
     """The loader's explanation of the author's mistake, or empty. Only a machine that was given as
     an instance gets one, because the loader could not test such a machine before the start.
     """
+    is_at_deadline: bool = False
+    """Whether the machine has raised while it handled a deadline, before the entry's command."""
 
     @classmethod
     def of(
@@ -52,7 +54,9 @@ class FailedCommand:
         entry = entry_that_raised(machine, error)
         cause = type(error).__name__ + raised_at(error)
         place, indexes = locate(chunk, error, entry)
-        summary = f"the state machine {name!r} has raised {cause} while applying {place}"
+        is_at_deadline = has_raised_at_deadline(machine, error)
+        step = "handling a deadline at" if is_at_deadline else "applying"
+        summary = f"the state machine {name!r} has raised {cause} while {step} {place}"
         if lack := lack_of_memory(error):
             summary = f"{lack}: {summary}"
 
@@ -62,7 +66,8 @@ class FailedCommand:
             {index: chunk.times[index - chunk.first_index] for index in indexes},
             _import_name(class_of(machine)),
             isinstance(error, StorageError),
-            (entry.index, entry.time_ms) if entry else None,
+            (entry.index, entry.time_ms) if entry and not is_at_deadline else None,
+            is_at_deadline=is_at_deadline,
         )
 
     def mark(self, error: BaseException) -> None:
