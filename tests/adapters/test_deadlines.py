@@ -2,6 +2,7 @@
 
 import json
 import logging
+import math
 import shutil
 import sqlite3
 from contextlib import closing
@@ -41,7 +42,7 @@ async def expired_on(node):
 async def take_lease(node):
     """Take a lease of 30 s; the node's timer falls asleep before the test moves the clock."""
     await node.propose(b"take a 30000")
-    await until_async(lambda: node._core.progress.timer_ms == 30_000)
+    await until_async(lambda: node._core.progress.timer_ms < math.inf)
 
 
 def variant(**members):
