@@ -213,7 +213,7 @@ async def test_data_may_have_a_refused_name(tmp_path):
     assert await live_through(Club, tmp_path, b"ann") == {"users": {"ann": [3, "none"]}}
 
 
-@pytest.mark.parametrize("name", sorted({*SHARED} - {"times"}))
+@pytest.mark.parametrize("name", sorted({*SHARED} - {"times", "prometheus_metrics"}))
 def test_another_method_of_the_contract_is_refused_with_override(tmp_path, name):
     cls = type("Mine", (Notes,), {name: override(noting(name))})
 
