@@ -12,7 +12,7 @@ the entry before the file's first. `salt` is a random number that goes into the 
 
 A frame is written and synced before the next one, so a crash leaves at most one frame unfinished,
 after the end in SYNCED. Everything before that end was synced, so if any of it is missing, data was
-lost, and the log refuses to open. Files are filled with zeros ahead of the frames, because a sync
+lost, and the log refuses to open. Files are filled with zeros ahead of small frames, because a sync
 is faster when the file does not grow.
 
 If some commands of a frame are envelopes, which have a session id, the payload lists their
