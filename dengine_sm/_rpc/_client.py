@@ -23,7 +23,14 @@ from dengine_sm._rpc._connection import Connection
 from dengine_sm._rpc._dialling import dial, expects_tls
 from dengine_sm._rpc._frames import END_STREAM, MAX_FRAME, ErrorCode, FrameError
 from dengine_sm._rpc._limits import Limits, Total
-from dengine_sm._rpc._messages import LASTING_TRAILER, RpcError, Status, encode_timeout, pack
+from dengine_sm._rpc._messages import (
+    LASTING_TRAILER,
+    PREFIX,
+    RpcError,
+    Status,
+    encode_timeout,
+    pack,
+)
 from dengine_sm._rpc._stream import Stream
 
 
@@ -278,14 +285,18 @@ class ClientConnection(Connection[Response]):
             self.write(header_frames)
             return call
 
-        data = pack(message)
+        message_bytes = len(message)
+        size = PREFIX.size + message_bytes
         call._is_ended = True
-        if len(data) <= min(MAX_FRAME, self.window, self.peer_window) and not self.is_paused:
-            self.window -= len(data)
+        if size <= min(MAX_FRAME, self.window, self.peer_window) and not self.is_paused:
+            self.window -= size
+            data = pack(message)
             self.write(header_frames + _frames.frame(_frames.DATA, END_STREAM, stream_id, data))
         else:
+            # The prefix is sent separately, because joining it to a large message would copy that.
             self.write(header_frames)
-            self.send(call, data)
+            self.send(call, PREFIX.pack(False, message_bytes))
+            self.send(call, message)
             self.finish(call, _frames.frame(_frames.DATA, END_STREAM, stream_id))
 
         return call

@@ -11,10 +11,19 @@ import asyncio
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from dengine_sm._rpc import _frames
-from dengine_sm._rpc._frames import FRAME_HEAD, MAX_FRAME, MAX_WINDOW, WINDOW, ErrorCode, FrameError
+from dengine_sm._rpc._frames import (
+    FRAME_HEAD,
+    LARGE_FRAME,
+    MAX_FRAME,
+    MAX_WINDOW,
+    WINDOW,
+    ErrorCode,
+    FrameError,
+)
+from dengine_sm._rpc._heap import keep_freed_memory
 from dengine_sm._rpc._limits import Limits, Memory, Total
 from dengine_sm._rpc._stream import Stream
 
@@ -38,6 +47,14 @@ _HEAD_BYTES = FRAME_HEAD.size
 _unpack_head = FRAME_HEAD.unpack_from
 
 H = TypeVar("H")
+
+
+class _BegunFrame(NamedTuple):
+    """A large DATA frame whose first bytes have gone to its stream already."""
+
+    flags: int
+    stream_id: int
+    missing_bytes: int
 
 
 class Connection(asyncio.Protocol, Generic[H]):
@@ -70,12 +87,14 @@ class Connection(asyncio.Protocol, Generic[H]):
 
         self._headers = _frames.HeaderReader(parse, limits.header_bytes)
         self._rest = b""
+        self._begun: _BegunFrame | None = None
         self._block = b""  # the beginning of a header block that CONTINUATION frames complete
         self._block_flags = self._block_stream = 0
         self._received = 0  # bytes received since the peer's window was renewed
 
         self.window = WINDOW  # the bytes that we may still send, on all streams together
         self.peer_window = WINDOW  # the bytes that the peer lets us send on each new stream
+        self._peer_frame = MAX_FRAME  # the size of the largest frame that we send
         self._ready: deque[Stream] = deque()
         self.cut_off: deque[int] = deque(maxlen=100)
         """The ids of streams that this side ended first. The peer may still send frames for them.
@@ -114,6 +133,7 @@ class Connection(asyncio.Protocol, Generic[H]):
             + _frames.settings(
                 {
                     _frames.MAX_STREAMS: self.limits.streams,
+                    _frames.MAX_FRAME_SIZE: LARGE_FRAME,
                     _frames.MAX_HEADERS: self.limits.header_bytes,
                 }
             )
@@ -127,25 +147,27 @@ class Connection(asyncio.Protocol, Generic[H]):
 
         self.silent_s = 0.0
         buffer = self._rest + data if self._rest else data
-        offset = 0
         size = len(buffer)
         self._is_corked = True
+        offset = 0 if self._begun is None else self._continue_frame(self._begun, buffer, 0)
         while (start := offset + _HEAD_BYTES) <= size and not self.is_closing:
             word, flags, stream_id = _unpack_head(buffer, offset)
             length = word >> 8
             kind = word & 0xFF
             end = start + length
             try:
-                if length > MAX_FRAME:
+                if length > LARGE_FRAME:
                     raise FrameError(ErrorCode.FRAME_SIZE_ERROR, "frame too large")
-                if end > size:
+                if end > size and (length <= MAX_FRAME or kind or flags & _frames.PADDED):
                     break
 
                 stream_id &= MAX_WINDOW
                 if self._block_stream and (kind != 9 or stream_id != self._block_stream):
                     raise _broken("a header block is not complete")
 
-                if kind < 10:
+                if end > size:
+                    end = self._continue_frame(_BegunFrame(flags, stream_id, length), buffer, start)
+                elif kind < 10:
                     _RECEIVERS[kind](self, flags, stream_id, buffer[start:end])
                 else:
                     self.annoyed()
@@ -158,6 +180,23 @@ class Connection(asyncio.Protocol, Generic[H]):
         self._is_corked = False
         if self._output:
             self.flush()
+
+    def _continue_frame(self, frame: _BegunFrame, buffer: bytes, start: int) -> int:
+        """Handle what has arrived of a large DATA frame, and return the offset after it.
+
+        Each piece counts as a frame of its own. Collecting the pieces would copy them repeatedly,
+        into memory that no limit counts.
+        """
+        piece = buffer[start : start + frame.missing_bytes]
+        missing_bytes = frame.missing_bytes - len(piece)
+        self._begun = frame._replace(missing_bytes=missing_bytes) if missing_bytes else None
+        try:
+            if piece:
+                self._on_data(0 if missing_bytes else frame.flags, frame.stream_id, piece)
+        except FrameError as exc:
+            self._fail(exc)
+
+        return start + len(piece)
 
     def pause_writing(self) -> None:
         """Hold back further data, because the transport's buffer is full."""
@@ -275,6 +314,8 @@ class Connection(asyncio.Protocol, Generic[H]):
                 name == _frames.MAX_FRAME_SIZE and not MAX_FRAME <= value < 1 << 24
             ):
                 raise _broken(f"setting {name} cannot be {value}")
+            elif name == _frames.MAX_FRAME_SIZE:
+                self._peer_frame = min(value, LARGE_FRAME)
             elif name == _frames.MAX_STREAMS:
                 self.peer_allows(value)
 
@@ -452,6 +493,9 @@ class Connection(asyncio.Protocol, Generic[H]):
             self.write(FRAME_HEAD.pack(size << 8, 0, stream.id) + data)
             return
 
+        if size > LARGE_FRAME:
+            keep_freed_memory()
+
         stream.unsent = memoryview(bytes(stream.unsent) + data if stream.unsent else data)
         self._count_unsent(len(data))
         self._make_ready(stream)
@@ -504,7 +548,7 @@ class Connection(asyncio.Protocol, Generic[H]):
         was_corked, self._is_corked = self._is_corked, True
         while self._ready and not self.is_paused and gathered_bytes < _WRITE:
             stream = self._ready[0]
-            allowed_bytes = min(MAX_FRAME, self.window, self.peer_window + stream.credit)
+            allowed_bytes = min(self._peer_frame, self.window, self.peer_window + stream.credit)
             if stream.unsent and self.window <= 0:
                 break
 

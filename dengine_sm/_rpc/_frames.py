@@ -14,6 +14,9 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 FRAME_HEAD = struct.Struct(">IBI")
 """A frame's head: its length (3 bytes) and kind (1 byte) as one number, flags, and stream id."""
 MAX_FRAME = 16_384
+"""The size of the largest frame that every peer accepts."""
+LARGE_FRAME = 1 << 18
+"""The size of the largest frame that this side accepts, and sends to a peer that accepts it too."""
 WINDOW = 65_535
 """The bytes that each side may send on a stream until the other side grants more."""
 MAX_WINDOW = (1 << 31) - 1

@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from dengine_sm._rpc._frames import WINDOW, FrameError
+from dengine_sm._rpc._frames import LARGE_FRAME, WINDOW, FrameError
+from dengine_sm._rpc._heap import keep_freed_memory
 from dengine_sm._rpc._limits import Limits, Memory
 from dengine_sm._rpc._messages import PREFIX, RpcError, Status
 
@@ -117,8 +118,7 @@ class Stream:
             self._have += len(data)
             if self._have < self._need:
                 return
-            data = b"".join(self._parts)
-            self._parts = None
+            data = self._complete(self._parts)
         elif 0 <= length <= limit and _unpack_prefix(data) == (False, length):
             # The usual frame: one whole message, not compressed.
             if self._hold(length + _OVERHEAD):
@@ -147,6 +147,20 @@ class Stream:
             self._have = size - offset
             self._need = need
             self._age_s = 0
+
+    def _complete(self, parts: list[bytes]) -> bytes:
+        """Join the parts, which have all the bytes that were missing; return those to be split.
+
+        The usual large message is taken here, because cutting it out later would copy it again.
+        """
+        self._parts = None
+        first = parts[0]
+        if len(first) < _PREFIX_BYTES or first[0] or self._have > self._need or self.is_closed:
+            return b"".join(parts)
+
+        self._is_let_in = False
+        self.message_received(b"".join([memoryview(first)[_PREFIX_BYTES:], *parts[1:]]))
+        return b""
 
     @property
     def is_arriving(self) -> bool:
@@ -187,6 +201,9 @@ class Stream:
             return True
         if not self.connection.memory.hold(size, share=2):
             return False
+        if size > LARGE_FRAME:
+            keep_freed_memory()
+
         self._held += size
         self._age_s = 0
         self.connection.widen(self, missing)
