@@ -19,23 +19,35 @@ and their TTLs of millions of years begin with fixed bits, and the remaining bit
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import AbstractContextManager
-from itertools import accumulate, takewhile
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, suppress
+from itertools import accumulate, groupby, takewhile
+from operator import attrgetter
+from typing import NamedTuple, TypeAlias
 
-from dengine_sm._base.codec import decode
+from dengine_sm._base.codec import decode, decode_prefix
 from dengine_sm.kv._commands import (
+    Command,
     Compare,
+    CompareAndSwap,
     Delete,
     GrantLease,
+    InSession,
+    Put,
+    Range,
     RevokeLease,
     Transaction,
+    decode_command,
     encode_command,
 )
+from dengine_sm.kv._ranges import rows_in
 from dengine_sm.kv._state import (
     ATTACHED,
     DEADLINES,
+    HEADER,
     LEASE,
+    USER,
     State,
     after,
     lease_bytes,
@@ -52,6 +64,18 @@ FIRST_NOTE = LEASE + lease_bytes(_FIRST_ID)
 AFTER_NOTES = LEASE + lease_bytes(_FIRST_ID + (1 << 40))
 _LEAST_MS = 100
 """A shorter downtime is not noted."""
+_PAGE_ROWS = 512
+_PAGE_BYTES = 4 << 20
+"""`Downtime.deletes_in` examines this many rows or bytes at a time."""
+
+Bounds: TypeAlias = tuple[bytes, bytes]
+"""The `key` and the `end` of a range, as in `Range`."""
+
+
+class _Examined(NamedTuple):
+    key: bytes
+    revision: int
+    has_expired: bool
 
 
 def first_note(number: int) -> bytes:
@@ -150,10 +174,11 @@ class Downtime:
 
         return commands
 
-    def due_until(self, until_ms: int) -> list[tuple[int, int]] | None:
+    def due_until(self, until_ms: int, limit: int | None = None) -> list[tuple[int, int]] | None:
         """List the private leases that a downtime makes due by an elapsed time, the earliest first.
 
         Each item has the due time and the lease's id. The result is None if no downtime is noted.
+        The search ends once it has found `limit` leases, which need not be the earliest.
         """
         with self._view() as (rows, _):
             notes = Notes.read(rows)
@@ -161,9 +186,9 @@ class Downtime:
                 return None
 
             last_ms = until_ms + notes.downtime_ms(-notes.first)
-            due = []
+            due: list[tuple[int, int]] = []
             for deadline_ms, owner in DEADLINES.scan(rows):
-                if deadline_ms > last_ms:
+                if deadline_ms > last_ms or len(due) == limit:
                     break
                 lease = int.from_bytes(owner, "big", signed=True)
                 due_ms = deadline_ms - notes.downtime_ms(lease)
@@ -186,12 +211,112 @@ class Downtime:
 
         return commands
 
+    def deletes_in(self, ranges: Iterable[Bounds]) -> tuple[list[bytes], list[Bounds]]:
+        """Examine one page of the keys in some ranges.
+
+        Returns:
+            The commands that delete the page's expired keys, and the ranges to examine after these
+            commands. Those include the deleted ranges, because a command deletes nothing if one of
+            its keys has changed meanwhile.
+        """
+        unexamined = deque(ranges)
+        commands = []
+        deleted = []
+        with self._view() as (rows, state):
+            for examined in _examine_page(rows, _Expiry(rows, state), unexamined):
+                for has_expired, neighbours in groupby(examined, attrgetter("has_expired")):
+                    if has_expired:
+                        command, bounds = _delete_of([*neighbours])
+                        commands.append(command)
+                        deleted.append(bounds)
+
+        return commands, [*deleted, *unexamined]
+
+    def count_unexpired(self) -> int:
+        """Count the keys that have not expired, without waiting for the deletes of the others."""
+        with self._view() as (rows, state):
+            expiry = _Expiry(rows, state)
+            return sum(not expiry.has_passed(row) for _, row in rows.scan(USER, None))
+
+    def ranges_of(self, commands: Iterable[bytes]) -> list[Bounds]:
+        """Return the ranges whose keys can affect what encoded commands do or answer."""
+        ranges: list[Bounds] = []
+        for command in commands:
+            with suppress(ValueError):  # the machine rejects such a command
+                ranges += ranges_in(decode_command(command))
+        return ranges
+
     def revocations(self) -> list[bytes]:
         """Return the commands that drop the notes of downtimes whose keys are all gone."""
         with self._view() as (rows, _):
             notes = Notes.read(rows)
             lasts = takewhile(lambda n: not _has_key(rows, notes.first, n), notes.downtimes_ms)
             return [encode_command(RevokeLease(_FIRST_ID + last)) for last in lasts]
+
+
+def ranges_in(request: Command | Range | Compare) -> Iterator[Bounds]:
+    """Yield the ranges whose present keys a command or a read uses, in either of its branches."""
+    match request:
+        case Put() | CompareAndSwap():
+            yield request.key, b""
+        case Range() if request.revision > 0:
+            pass  # no delete changes an earlier revision
+        case Range() | Delete() | Compare():
+            yield request.key, request.end
+        case Transaction():
+            for part in (*request.compares, *request.success, *request.failure):
+                yield from ranges_in(part)
+        case InSession():
+            yield from ranges_in(request.command)
+
+
+class _Expiry:
+    """Tells which keys of a state have expired, if the noted downtimes count."""
+
+    def __init__(self, rows: Rows, state: State) -> None:
+        self._rows = rows
+        self._notes = Notes.read(rows)
+        self._elapsed_ms = state.elapsed_ms
+
+    def has_passed(self, row: bytes) -> bool:
+        """Tell whether the key with this row has expired."""
+        lease = HEADER.unpack_from(row)[3]
+        lease_row = self._rows.get(LEASE + lease_bytes(lease)) if lease else None
+        if lease_row is None:
+            return False
+
+        deadline_ms: int = decode_prefix(lease_row)[1]
+        return deadline_ms - self._notes.downtime_ms(lease) <= self._elapsed_ms
+
+
+def _examine_page(rows: Rows, expiry: _Expiry, ranges: deque[Bounds]) -> Iterator[list[_Examined]]:
+    """Yield the keys of each range, in order, until a page is full; `ranges` keeps the rest."""
+    rows_left = _PAGE_ROWS
+    bytes_left = _PAGE_BYTES
+    while ranges:
+        key, end = ranges.popleft()
+        examined: list[_Examined] = []
+        for stored, row in rows_in(rows, key, end):
+            if rows_left <= 0 or bytes_left <= 0:
+                ranges.appendleft((user_key(stored), end))
+                yield examined
+                return
+
+            examined.append(_Examined(user_key(stored), revision_in(row), expiry.has_passed(row)))
+            rows_left -= 1
+            bytes_left -= len(stored) + len(row)
+
+        yield examined
+
+
+def _delete_of(neighbours: Sequence[_Examined]) -> tuple[bytes, Bounds]:
+    """Return a command that deletes adjacent keys unless their range gets a put, and that range."""
+    key = neighbours[0].key
+    end = neighbours[-1].key + b"\0" if len(neighbours) > 1 else b""
+    newest = max(one.revision for one in neighbours)
+
+    is_unchanged = Compare(key, "mod", "<", newest + 1, end)
+    return encode_command(Transaction((is_unchanged,), (Delete(key, end),))), (key, end)
 
 
 def _has_lease(rows: Rows, lease: int) -> bool:

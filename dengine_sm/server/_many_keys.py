@@ -26,6 +26,7 @@ async def read_together(
 ) -> Values | None:
     """Read values at one point in time."""
     core = core_of(node)
+    await core.reads.clear_expired((key, b"") for key in keys)
     get_many = core.running().get_many
 
     if get_many and core.manager.custom is None:

@@ -14,7 +14,7 @@ from simulation.world import now
 
 from dengine_sm import CommitLogError, Machine, Node, command, query
 from dengine_sm.config import HistorySection
-from dengine_sm.kv import GrantLease, Put
+from dengine_sm.kv import CompareAndSwap, GrantLease, Put, encode_command
 from dengine_sm.log._records import unpack_commands
 from dengine_sm.node._applier import Applier
 from dengine_sm.node._start import steps
@@ -457,6 +457,24 @@ async def test_hosts_that_start_together_count_a_downtime_once(cluster, skew_s):
     assert await keys_of(second) == [b"long"]
     await asyncio.sleep(0.6)
     assert await keys_of(second) == []
+
+
+@scenario
+async def test_hosts_that_start_together_serve_no_key_of_a_backlog(cluster):
+    first, second = hosts = await cluster.start("file", 2)
+    puts = [encode_command(Put(b"%d" % number, b"", 10_000)) for number in range(1000)]
+    await first.call(lambda node: node.propose_many(puts))
+    for host in hosts:
+        host.kill()
+    await asyncio.sleep(20)
+
+    await asyncio.gather(first.start(), second.start())
+    assert (await send(second, CompareAndSwap(b"999", None, b"new"))).succeeded
+    assert await first.call(lambda node: node.read(b"998")) is None
+    assert [await keys_of(host) for host in hosts] == [[b"999"]] * 2
+
+    await asyncio.sleep(5)
+    assert [await keys_of(host) for host in hosts] == [[b"999"]] * 2
 
 
 @scenario

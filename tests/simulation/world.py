@@ -183,6 +183,9 @@ class Lock(Signal):
     def _is_free(self):
         return not self._depth
 
+    def locked(self):
+        return not self._is_free()
+
     def acquire(self, blocking=True, timeout=-1):
         timeout_s = (None if timeout < 0 else timeout) if blocking else 0
         if self._depth and not self.wait_for(self._is_free, timeout_s):

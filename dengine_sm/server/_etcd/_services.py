@@ -38,6 +38,7 @@ from dengine_sm.kv._downtime import may_be_note
 from dengine_sm.kv._reads import operations_in
 from dengine_sm.kv._results import LEASE_NOT_FOUND, TOO_LARGE, Answer
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._key_value_methods import clear_expired_for
 from dengine_sm.node._reads.reads import consistency_for
 from dengine_sm.server._etcd._auth import Auth, Logins
 from dengine_sm.server._etcd._errors import error, rejection
@@ -149,6 +150,8 @@ class Etcd(Recipes, Auth):
 
     async def _range(self, request: Any, consistency: ReadConsistency) -> Any:
         wanted = range_of(request)
+        await clear_expired_for(core_of(self._node), wanted)
+
         max_bytes = self._max_range_bytes
         make = self._long.make
 
