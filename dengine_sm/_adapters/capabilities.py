@@ -148,6 +148,11 @@ def check_capabilities(machine: object) -> tuple[list[str], list[str]]:
         for name in stubs_in(machine, protocol):
             (broken if protocol is SupportsEvaluation else ignored).append(f"{name}: {ONLY_A_STUB}")
 
+    # This method has no caller but the node, so nothing else would reveal the mistake.
+    metrics = inspect.getattr_static(class_of(machine), "prometheus_metrics", None)
+    if isinstance(metrics, property) and not callable(attribute(machine, "prometheus_metrics")):
+        ignored.append("prometheus_metrics: expected a method, observed a property")
+
     return broken, ignored
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
+from numbers import Complex, Real
 from typing import NamedTuple, SupportsFloat, SupportsIndex
 
 MOST_GAUGES = 1000
@@ -70,8 +71,9 @@ def _checked_name(key: object) -> str:
 def _checked_number(name: str, value: object) -> float:
     not_a_number = f"{name!r}: expected a real number, observed {type(value).__name__}"
     # NumPy's strings and complex numbers have `__float__`, too.
-    is_excluded = isinstance(value, str | bytes | complex)
-    if is_excluded or not isinstance(value, SupportsFloat | SupportsIndex):
+    is_text = isinstance(value, str | bytes)
+    is_complex = isinstance(value, Complex) and not isinstance(value, Real)
+    if is_text or is_complex or not isinstance(value, SupportsFloat | SupportsIndex):
         raise ValueError(not_a_number)
 
     try:

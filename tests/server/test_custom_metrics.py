@@ -3,6 +3,7 @@
 import asyncio
 import enum
 import json
+import numbers
 import re
 import sqlite3
 import threading
@@ -150,6 +151,11 @@ class Float32:
         return 0.5
 
 
+@numbers.Complex.register
+class Complex64(Float32):
+    """Like NumPy's, it is no `complex`, and `float` would take its real part."""
+
+
 async def test_any_real_number_is_served(tmp_path, caplog):
     returned = {
         Name.READY: True,
@@ -181,7 +187,7 @@ async def test_any_real_number_is_served(tmp_path, caplog):
         ("up", 1, "or to Prometheus"),
         ("jobs", "3", "'jobs': expected a real number, observed str"),
         ("jobs", None, "observed NoneType"),
-        ("jobs", 1j, "observed complex"),
+        ("jobs", Complex64(), "observed Complex64"),
         ("jobs", Decimal("sNaN"), "observed Decimal"),
         ("jobs", float("nan"), "expected a finite number, observed nan"),
         ("jobs", float("-inf"), "observed -inf"),
@@ -306,7 +312,9 @@ async def awaitable_metrics(_):
 
 
 @pytest.mark.parametrize("base", [Plain, Subclass, Twenty])
-@pytest.mark.parametrize("method", [awaitable_metrics, lambda _, registry: {"jobs_ready": 1}])
+@pytest.mark.parametrize(
+    "method", [awaitable_metrics, lambda _, registry: {}, property(Plain.prometheus_metrics)]
+)
 async def test_a_method_that_does_not_fit_is_ignored_with_a_warning(base, method, tmp_path, caplog):
     async with node_of(variant(base, prometheus_metrics=method), tmp_path) as node:
         assert await gauges(node) == {}

@@ -204,7 +204,7 @@ class ReadChecks:
         as one that is never asked, and the same snapshot if its snapshots are reproducible.
         """
         if Capabilities.of(trial.unstarted, "").prometheus_metrics is None:
-            not_bound("the machine has no prometheus_metrics")
+            not_bound("the machine has no prometheus_metrics that fits SupportsMetrics")
         gauges.check_gauges(trial)
 
     @check("SHARE-1", needs=Survives.KILL)
