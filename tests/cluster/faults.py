@@ -86,6 +86,8 @@ class Nodes:
         """The numbers of the hosts whose node or peer a fault has hit."""
         self._processes, self._log_starts = {}, {}
         self._settings = {}
+        self._terminated = set()
+        """The processes that were asked to stop."""
 
     def configure(self, number, backend, log):
         self._settings[number] = backend, log
@@ -129,7 +131,8 @@ class Nodes:
     def kill(self, number):
         self.hit.add(number)
         process = self._processes.pop(number)
-        if process.poll() is not None:
+        has_obeyed = process in self._terminated and process.poll() in (0, -signal.SIGTERM)
+        if process.poll() is not None and not has_obeyed:
             log = (self.directory / f"node-{number}.log").read_bytes()[self._log_starts[number] :]
             text = log.decode(errors="replace").strip()
             last = text.rpartition("\n")[2]
@@ -139,6 +142,18 @@ class Nodes:
                 self.ended.append(f"node-{number} with code {process.returncode}: {last[:400]}")
         process.kill()
         process.wait()
+
+    async def restart_cleanly(self, number):
+        """Ask a node to stop, and wait until `restart_ended` or a fault has started it again."""
+        self.hit.add(number)
+        process = self._processes[number]
+        self._terminated.add(process)
+        process.terminate()
+        await until_async(
+            lambda: self._processes[number] is not process,
+            f"the end of node-{number}",
+            timeout_s=PATIENCE_S,
+        )
 
     def kill_all(self):
         for number in list(self._processes):

@@ -24,6 +24,7 @@ FAULTS = {
     ("custom", "postgres"): "promote-after-kill kill-node freeze-node wipe-node",
     ("key", "peers"): "kill-etcd cut-to-host wipe-wal restore-disk change-size kill-node",
     ("application", "peers"): "kill-leader freeze-etcd cut-from-host wipe-disk",
+    ("queue", "peers"): "kill-leader upgrade-node",
 }
 REPEATS = ("key", "nats"), ("application", "postgres"), ("custom", "postgres"), ("key", "peers")
 """The other runs have each log, keys and a `Machine`, and faults like those of these."""
