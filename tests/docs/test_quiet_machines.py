@@ -10,6 +10,7 @@ from support.wallets import node_of
 
 ROOT = Path(__file__).parents[2]
 GUIDE = "docs/plugins/write-a-state-machine.md"
+QUEUE = "examples/dengine-sm-queue/dengine_sm_queue/machine.py"
 
 
 @pytest.mark.parametrize(
@@ -17,7 +18,8 @@ GUIDE = "docs/plugins/write-a-state-machine.md"
     [
         ("README.md", "Wallet", b"5"),
         (GUIDE, "Wallet", b"5"),
-        ("examples/till.py", "Till", b'{"request_id": "a", "cents": 5}'),
+        (GUIDE, "Lock", b'{"ttl_ms": 60000}'),
+        (QUEUE, "JobQueue", b'{"op": "enqueue", "request_id": "a", "body": "mail"}'),
         ("dengine_sm/cli/templates/new/custom.py.tmpl", "Notes", b"put a tea"),
         ("examples/dengine-sm-sql/dengine_sm_sql.py", "Database", b"CREATE TABLE t (x)"),
     ],

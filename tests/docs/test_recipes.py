@@ -1,7 +1,6 @@
 """The recipes: the page prints the programs' code, and each keeps its promise through kills."""
 
 import ast
-import json
 import os
 import re
 import sqlite3
@@ -16,19 +15,18 @@ from uuid import uuid4
 
 import httpx
 import pytest
-from recipes import batches, follow_changes, one_host, provider_limits, typed_commands, versions
+from recipes import batches, follow_changes, one_host, provider_limits, versions
 from recipes.batches import Billing
 from recipes.follow_changes import Shop, copy_batch, follow
 from recipes.one_host import Lease, lead, publish
 from recipes.provider_limits import Invoices
-from recipes.typed_commands import Release, Reserve, Stadium, reserve, send
 from support.cli import cli
 from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.variants import usually
 
-from dengine_sm import Rejected, ResultLostError, connect, query, sandbox
+from dengine_sm import Rejected, connect, query, sandbox
 from dengine_sm.config import HistorySection
 
 PAGE = Path(__file__).parents[2] / "docs/recipes.md"
@@ -55,7 +53,7 @@ def is_constant(statement):
 def test_the_page_prints_the_code_of_the_programs():
     """`test_partitions.py` runs the last section."""
     _, *recipes, _ = PAGE.read_text().split("\n## ")
-    assert len(recipes) == 4
+    assert len(recipes) == 3
 
     for recipe in recipes:
         (program,) = re.findall(r"\]\((\S+\.py)\)", recipe)
@@ -126,56 +124,6 @@ def serving(machine, location, **options):
 
 class EndOfTestError(Exception):
     """Ends a recipe's endless loop."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("location", usually(LOGS, "directory"), indirect=True)
-@pytest.mark.parametrize("stadium_number", range(EFFORT))  # more kills would sell one out
-def test_each_seat_stays_with_its_guest_through_kills(location, start, stadium_number):
-    workers = [start(typed_commands, location, 0)]
-    for guest in 1, 2:
-        workers[-1].wait_for_lines(1)
-        workers.append(start(typed_commands, location, guest))
-        workers[-1].wait_for_lines(50)
-        workers[-2].kill()
-        workers[-1].wait_for_lines(50)
-    workers[-1].kill()
-
-    with serving(Stadium, location) as stadium:
-        seats = json.loads(stadium.query(b""))
-
-    acknowledged = {(seat, str(guest)) for guest, one in enumerate(workers) for seat in one.lines()}
-    assert acknowledged <= {*seats.items()}
-    assert len(seats) <= len(acknowledged) + len(workers)  # each had one command in flight
-
-
-def test_typed_commands_are_checked_and_safe_to_repeat_after_a_restart(tmp_path):
-    for _ in range(2):
-        with serving(Stadium, tmp_path) as stadium:
-            assert send(stadium, Reserve(seat=7, guest="ada")) is True
-            assert send(stadium, Release(seat=7, guest="bob")) is None
-            assert send(stadium, Reserve(seat=7, guest="bob")) is False
-            for malformed in b"\xff", b"{}", b'{"kind": "reserve", "seat": 0, "guest": "ada"}':
-                with pytest.raises(Rejected, match="malformed command"):
-                    stadium.execute(malformed)
-
-    with serving(Stadium, tmp_path) as stadium:
-        assert send(stadium, Reserve(seat=7, guest="bob")) is False
-        send(stadium, Release(seat=7, guest="ada"))
-        assert send(stadium, Reserve(seat=7, guest="bob")) is True
-
-
-def test_a_reservation_outlasts_the_loss_of_its_result(tmp_path):
-    answers = []
-
-    def lose_the_first_result(command):
-        answers.append(stadium.execute(command))
-        if len(answers) == 1:
-            raise ResultLostError("the result is gone")
-        return answers[-1]
-
-    with serving(Stadium, tmp_path) as stadium:
-        assert reserve(SimpleNamespace(execute=lose_the_first_result), 7, "ada") is True
 
 
 @pytest.mark.slow
