@@ -49,7 +49,7 @@ _OF_METHODS: dict[str, dict[str, _Ability | None]] = {
         "Scan": _Ability.SCAN,
         "Query": _Ability.QUERIES,
         "WatchQuery": _Ability.WATCHED_QUERIES,
-        "ApplyInSession": _Ability.SESSIONS,
+        **dict.fromkeys(["ApplyInSession", "ApplyInSessions", "OpenSessions"], _Ability.SESSIONS),
         **dict.fromkeys(["CallMachine", "ListJobs", "ChangeJobs"], _Ability.OPERATIONS),
     },
     "etcdserverpb.Auth": {"Authenticate": None},  # the root token needs no users

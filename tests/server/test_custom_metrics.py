@@ -447,6 +447,7 @@ async def test_the_key_value_store_has_only_its_own_series(tmp_path):
 
     assert methods >= {"KV.Put", "Lock.Lock", "Auth.UserAdd", "NodeService.Scan"}
     assert "RaftClientService.HandleClientWrite" in methods
+    assert not [method for method in methods if "Session" in method]
     assert not methods & {"NodeService.Query", "NodeService.CallMachine", "NodeService.WatchQuery"}
 
 
