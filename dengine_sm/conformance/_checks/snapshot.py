@@ -19,6 +19,7 @@ from dengine_sm._base.system.processes import anonymous_memory
 from dengine_sm.conformance._checks import (
     busy_snapshots,
     each_command,
+    forked_snapshots,
     optional_methods,
     reloads,
     size_checks,
@@ -71,6 +72,10 @@ class SnapshotChecks:
         The work is also delayed during 1,100 chunks (`standard`: 2,600), new values for all items,
         and a flush. `snapshot_metadata` must return the metadata that was recorded last.
 
+        With `has_forkable_state`, entries are applied while a forked child waits to save. Its
+        snapshot must not show them. The machine may keep no file, and `save` may change no
+        attribute and no answer. Both are also tested after a `load`.
+
         An engine gets each kind and size of write to each kind and size of row while a view is
         open. It holds views of different ages across megabytes of writes and a flush, one of them
         in the middle of a scan. It is also read after a view was closed in the middle of a scan.
@@ -93,6 +98,7 @@ class SnapshotChecks:
             blame_the_snapshot(case, metadata.last_included.index)
 
         trial.explore(run)
+        forked_snapshots.check_declaration(trial)
         # For an engine or a `Machine`, this library's own code writes the snapshots, either between
         # two chunks or from a view of the engine. So fewer tests are needed.
         is_ours = trial.is_only_an_engine or trial.logs_effects

@@ -12,6 +12,7 @@ from pathlib import Path
 from dengine_sm._adapters.capabilities import is_reproducible, length_of
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._adapters.simple.boundary import authors_object
+from dengine_sm._adapters.simple.outlines import Outline, has_come_back
 from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.contract import SnapshotMetadata, StateMachine
@@ -42,7 +43,10 @@ async def install_and_check(
     Raises:
         SnapshotError: the machine has another state than the snapshot's writer had.
     """
+    saved_outline = writer.runner.saved_outline if isinstance(writer, Adapter) else None
+    empty_outline = await _outline_of(machine) if saved_outline else None
     empty_len = await in_thread(length_of, machine)
+
     await install_into(machine, metadata, files)
     if (applied := machine.last_applied()) != metadata.last_included:
         raise SnapshotError(f"last_applied() is {applied} afterwards (SNAP-2)")
@@ -65,7 +69,12 @@ async def install_and_check(
             )
     elif isinstance(machine, Adapter):
         # The adapter sets `last_applied` itself, so the check of that id above does not show that
-        # the author's `load` works. So the loaded state is saved again, and compared.
+        # the author's `load` works. Unless the attributes show that, the loaded state is saved
+        # again, and compared.
+        outline = await _outline_of(machine) if saved_outline else None
+        if has_come_back(saved_outline, outline, empty_outline):
+            return
+
         loaded_checksum = await _checksum_of(machine, scratch / "again")
         has_changed = loaded_checksum != metadata.checksum
         if has_changed and loaded_checksum == await _when_empty(machine, scratch / "empty"):
@@ -73,6 +82,12 @@ async def install_and_check(
                 "after load, save writes the empty state: load has no effect on it. Or the saved "
                 "state was empty too, but gave other bytes than a new one"
             )
+
+
+async def _outline_of(machine: StateMachine) -> Outline | None:
+    if not isinstance(machine, Adapter):
+        return None
+    return await machine.runner.thread.run(machine.runner.outline)
 
 
 def _loss_text(machine: StateMachine, losses: list[str]) -> str:

@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from dengine_sm._adapters.capabilities import length_of
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._adapters.simple.boundary import authors_object
+from dengine_sm._adapters.simple.forkable import file_findings
 from dengine_sm._base.concurrency.frames import current_frames
 from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
 from dengine_sm._base.concurrency.threads import awaited
@@ -803,6 +804,7 @@ class _MachineRun(_Run):
 
         await install_into(second, metadata, self._snapshot)
         self._expect_last(second, "a snapshot", "SNAP-2")
+        self.findings += file_findings(first) or file_findings(second)
 
     async def _check_restart(self) -> None:
         self._begin("stop")

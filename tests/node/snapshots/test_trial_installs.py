@@ -16,7 +16,7 @@ from support.wallets import total, wallet
 from dengine_sm import Entry, SnapshotError, StorageError, Survives
 from dengine_sm.files import identity_of
 from dengine_sm.node._internal import core_of, machine_of
-from dengine_sm.node._snapshots.trial_install import NotCheckedError, try_install
+from dengine_sm.node._snapshots.trial_install import NoRoomError, NotCheckedError, try_install
 from dengine_sm.plugins._loader.source import MachineSource, snapshot_into
 from dengine_sm.snapshots import SnapshotStore
 
@@ -77,8 +77,8 @@ def start_at_an_entry(machine):
     [
         ({"start": raising(KeyError())}, NotCheckedError, "does not start: KeyError"),
         ({"start": start_at_an_entry}, NotCheckedError, "not in its directory"),
-        ({"load": raising(OSError(errno.ENOSPC, "full"))}, NotCheckedError, "no room"),
-        ({"load": raising(MemoryError())}, NotCheckedError, "no room"),
+        ({"load": raising(OSError(errno.ENOSPC, "full"))}, NoRoomError, "no room"),
+        ({"load": raising(MemoryError())}, NoRoomError, "no room"),
         ({"load": raising(KeyError("lost"))}, SnapshotError, "cannot install.*KeyError: 'lost'"),
         ({"load": lambda *_: [1, 2, []]}, SnapshotError, r"last_applied\(\) is .* afterwards"),
         ({"load": lambda *_: [1, 1, []]}, SnapshotError, r"len\(\) is 0 afterwards, and was 1"),

@@ -1,0 +1,158 @@
+"""The test of a snapshot saves the loaded state again, unless that evidently is the saved one."""
+
+import json
+import pickle
+import sqlite3
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+
+import pytest
+from support.wallets import node_of
+
+from dengine_sm import SnapshotError
+
+NO_EFFECT = "load has no effect"
+LARGE = 5000
+
+
+class Rows:
+    snapshot_format = "rows/1"
+
+    def __init__(self):
+        self._rows = {}
+
+    def apply(self, command):
+        self._rows.update((str(number), {"number": number}) for number in range(int(command)))
+
+    def query(self, query):
+        return b""
+
+    def save(self, path):
+        path.write_text(json.dumps(self._rows, sort_keys=True))
+
+    def load(self, path):
+        self._rows = json.loads(path.read_text())
+
+
+@dataclass
+class Row:
+    number: int
+
+
+class PickledObjects(Rows):
+    def apply(self, command):
+        self._rows = {number: Row(number) for number in range(int(command))}
+
+    def save(self, path):
+        path.write_bytes(pickle.dumps(self._rows))
+
+    def load(self, path):
+        self._rows = pickle.loads(path.read_bytes())
+
+
+class Reproducible(Rows):
+    has_reproducible_snapshots = True
+
+
+class LoadsOnlyItsCount(Rows):
+    """A public attribute comes back, although all that `save` writes is lost."""
+
+    count = 0
+
+    def apply(self, command):
+        super().apply(command)
+        self.count = len(self._rows)
+
+    def load(self, path):
+        self.count = len(json.loads(path.read_text()))
+
+
+class LosesCells(LoadsOnlyItsCount):
+    """The lost attribute keeps its size and its types."""
+
+    def __init__(self):
+        self._rows = [0] * LARGE
+
+    def apply(self, command):
+        self._rows[-1] = 1
+        self.count = LARGE
+
+
+class LosesDatabase(LoadsOnlyItsCount):
+    def __init__(self):
+        self._db = sqlite3.connect(":memory:")
+        self._db.execute("CREATE TABLE rows (command)")
+
+    def apply(self, command):
+        self._db.execute("INSERT INTO rows VALUES (1)")
+        self.count = 1
+
+    def save(self, path):
+        path.write_text(json.dumps(self._db.execute("SELECT * FROM rows").fetchall()))
+
+
+class LosesFile(LoadsOnlyItsCount):
+    def __init__(self, directory):
+        self._file = str(directory / "rows")
+        self._write("[]")
+
+    def _write(self, text):
+        with open(self._file, "w") as file:
+            file.write(text)
+
+    def apply(self, command):
+        self._write("[1]")
+        self.count = 1
+
+    def save(self, path):
+        with open(self._file) as file:
+            path.write_text(file.read())
+
+
+class CannotSaveWhatItLoads(Rows):
+    """Only the last row is an object, which loads as a dict."""
+
+    def apply(self, command):
+        self._rows = {str(number): None for number in range(int(command))} | {"last": Row(1)}
+
+    def save(self, path):
+        path.write_text(json.dumps({key: row and asdict(row) for key, row in self._rows.items()}))
+
+
+async def saves_and_problem(machine, directory, rows):
+    saves = []
+
+    class Counted(machine):
+        def save(self, path):
+            saves.append(path)
+            super().save(path)
+
+    async with node_of(Counted, directory) as node:
+        await node.propose(b"%d" % rows)
+        saves.clear()
+        with suppress(SnapshotError):
+            await node.take_snapshot()
+        return len(saves), node.status().snapshot_problem
+
+
+@pytest.mark.parametrize("rows", [3, LARGE])
+@pytest.mark.parametrize(("machine", "saves"), [(Rows, 1), (PickledObjects, 1), (Reproducible, 2)])
+async def test_a_state_that_has_come_back_is_saved_once(tmp_path, machine, saves, rows):
+    assert await saves_and_problem(machine, tmp_path, rows) == (saves, "")
+
+
+@pytest.mark.parametrize("rows", [3, LARGE])
+@pytest.mark.parametrize(
+    ("machine", "expected"),
+    [
+        (LoadsOnlyItsCount, NO_EFFECT),
+        (LosesCells, NO_EFFECT),
+        (LosesDatabase, NO_EFFECT),
+        (LosesFile, NO_EFFECT),
+        (CannotSaveWhatItLoads, "save raised TypeError"),
+    ],
+)
+async def test_what_only_a_second_save_shows_is_noticed(tmp_path, machine, expected, rows):
+    _, problem = await saves_and_problem(machine, tmp_path, rows)
+
+    assert expected in problem
