@@ -1,7 +1,7 @@
 """How long a rolling upgrade pauses commands, beside a rolling restart without an upgrade.
 
     python -m benchmarks rolling
-    python -m benchmarks.rolling [--mb 10 100] [--scratch DIR]
+    python -m benchmarks.rolling [--mb 10 100] [--forkable] [--scratch DIR]
 
 Three hosts run the `SimpleStateMachine` of `rolling_machine.py` under `dengine-sm run`, on one
 server of etcd. A client has the old class and all three addresses. It sends a command 10 ms after
@@ -14,6 +14,7 @@ each answer, and a gap is the time between two of its answers.
 A `save` pauses only its own host, so each host gets a further client once all have the new code.
 The pause at the switch is the longest gap of these three clients, from a second before the last
 answer by the old rule until the upgrade's end. It is compared with that snapshot's `save`.
+With `--forkable`, both versions declare `has_forkable_state`.
 
 The program fails if an acknowledged command is lost, or if the old rule comes back. Needs `etcd`.
 """
@@ -37,7 +38,17 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from benchmarks.measure import command_line, report
-from benchmarks.rolling_machine import FILL, NEW_FEE, OLD_FEE, PAY, SAVES_VARIABLE, Fees, RaisedFees
+from benchmarks.rolling_machine import (
+    FILL,
+    NEW_FEE,
+    OLD_FEE,
+    PAY,
+    SAVES_VARIABLE,
+    Fees,
+    ForkableFees,
+    ForkableRaisedFees,
+    RaisedFees,
+)
 from benchmarks.servers import PORT, own, start_etcd
 from dengine_sm import connect
 from dengine_sm.errors import DEngineError
@@ -46,10 +57,8 @@ SIZES_MB = 10, 100
 _INTERVAL_S = 0.01
 _BETWEEN_HOSTS_S = 2.0
 _BEFORE_SWITCH_S = 1.0
-_SAVES_PER_SNAPSHOT = 2
-"""A node tests its snapshot by loading it into a second machine, which saves again."""
 _SETTLE_S = 10.0
-"""How long to allow for the upload of a snapshot."""
+"""How long to allow for the test and the upload of a snapshot."""
 _LIMIT_S = 300.0
 
 
@@ -154,11 +163,11 @@ def _paying(hosts: Sequence[_Host]) -> Iterator[_Calls]:
         paid.result()
 
 
-def _start_cluster(stack: ExitStack, root: Path, size_mb: int) -> list[_Host]:
+def _start_cluster(stack: ExitStack, root: Path, size_mb: int, cls: type[Fees]) -> list[_Host]:
     [endpoint] = start_etcd(stack, root, size=1)["endpoints"]
     hosts = [_Host(stack, root, number, f"etcd://{endpoint}/bench") for number in range(3)]
     for host in hosts:
-        host.start(Fees)
+        host.start(cls)
 
     with connect(Fees, hosts[0].address) as client:
         for _ in range(size_mb):
@@ -189,7 +198,7 @@ def _watch_switch(root: Path, hosts: Sequence[_Host]) -> tuple[list[_Calls], flo
         answers = [answer for calls in clients for answer in calls.answers]
         last_old_s = max(answer.at_s for answer in answers if answer.fee == OLD_FEE)
         since_s = last_old_s - _BEFORE_SWITCH_S
-        _wait_until(lambda: len(_saves_s(root, since_s)) >= _SAVES_PER_SNAPSHOT, "a snapshot")
+        _wait_until(lambda: _saves_s(root, since_s), "a snapshot")
         time.sleep(_SETTLE_S)
     return clients, since_s
 
@@ -222,13 +231,15 @@ def _seconds(times_s: Sequence[float]) -> str:
     return ", ".join(f"{time_s:.2f} s" for time_s in times_s)
 
 
-def _measure(root: Path, size_mb: int) -> None:
+def _measure(root: Path, size_mb: int, is_forkable: bool) -> None:
+    old = ForkableFees if is_forkable else Fees
+    new = ForkableRaisedFees if is_forkable else RaisedFees
     with ExitStack() as stack:
-        hosts = _start_cluster(stack, root, size_mb)
+        hosts = _start_cluster(stack, root, size_mb, old)
         with _paying(hosts) as restart:
-            _roll(hosts, Fees)
+            _roll(hosts, old)
         with _paying(hosts) as upgrade:
-            _roll(hosts, RaisedFees)
+            _roll(hosts, new)
             at_switch, since_s = _watch_switch(root, hosts)
 
         clients = [restart, upgrade, *at_switch]
@@ -248,7 +259,7 @@ def _measure(root: Path, size_mb: int) -> None:
         "`save`": f"{saves_s[0]:.2f} s",
         "Switch ÷ `save`": f"{pause_s / saves_s[0]:.2f}",
     }
-    report("rolling", f"{size_mb:,} MB", cells)
+    report("rolling", f"{size_mb:,} MB" + (", forkable" if is_forkable else ""), cells)
 
     acknowledged = sum(len(calls.answers) for calls in clients)
     print(f"  acknowledged: {acknowledged:,}, and none lost")
@@ -259,15 +270,16 @@ def _measure(root: Path, size_mb: int) -> None:
         print(f"  failed: {error}")
 
 
-def run(directory: Path, sizes_mb: Sequence[int] = SIZES_MB) -> None:
+def run(directory: Path, sizes_mb: Sequence[int] = SIZES_MB, is_forkable: bool = False) -> None:
     """Print a row for each size of the state."""
     for size_mb in sizes_mb:
         with TemporaryDirectory(dir=directory) as root:
-            _measure(Path(root), size_mb)
+            _measure(Path(root), size_mb, is_forkable)
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.rolling", description=__doc__)
     parser.add_argument("--mb", type=int, nargs="+", default=SIZES_MB, help="the state's sizes")
+    parser.add_argument("--forkable", action="store_true", help="save in a child process")
     with command_line(parser) as (scratch, options):
-        run(scratch, options.mb)
+        run(scratch, options.mb, options.forkable)

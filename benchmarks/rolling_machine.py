@@ -1,4 +1,4 @@
-"""Two versions of the custom state machine that `rolling.py` upgrades."""
+"""Two versions of the custom state machine that `rolling.py` upgrades, also with forks."""
 
 from __future__ import annotations
 
@@ -76,3 +76,11 @@ class RaisedFees(Fees):
 
     def fee(self) -> int:
         return OLD_FEE if self.entry.format == Fees.snapshot_format else NEW_FEE
+
+
+class ForkableFees(Fees):
+    has_forkable_state = True
+
+
+class ForkableRaisedFees(RaisedFees):
+    has_forkable_state = True
