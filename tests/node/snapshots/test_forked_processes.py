@@ -57,7 +57,7 @@ def run(program, first=""):
 
 
 def saved():
-    return [file.read_bytes() for file in sorted(Path("data").glob("snapshots/*/state"))]
+    return [file.read_bytes() for file in sorted(Path("data").glob("snapshots/*[0-9]/state"))]
 
 
 def has_ended(pid):
