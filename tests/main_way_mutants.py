@@ -50,6 +50,7 @@ NEARBY_TESTS = {
         _connect/calls/command_queue.py
         _connect/calls/command_socket.py
         _connect/calls/dispatcher.py
+        _connect/calls/pace.py
         _connect/calls/sender.py
         _connect/calls/series.py
         _connect/calls/series_caller.py

@@ -7,7 +7,6 @@ the first failure. So a command can run only after all earlier commands, however
 
 from __future__ import annotations
 
-import math
 import time
 from collections import deque
 from typing import ClassVar, Generic, Protocol, TypeAlias, TypeVar
@@ -15,21 +14,12 @@ from typing import ClassVar, Generic, Protocol, TypeAlias, TypeVar
 from dengine_sm._adapters.rejected import is_not_deployed
 from dengine_sm._base.concurrency.waiters import Waiter
 from dengine_sm._connect.calls.errors import failure
+from dengine_sm._connect.calls.pace import Measured, Pace
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import ResultLostError
-from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 from dengine_sm.node._session import awaits_deploy
 
 Ending: TypeAlias = ApplyResult | Exception
-
-GROWTH = 16
-"""The largest factor by which the number of commands grows from one attempt to the next."""
-_TURN_S = 0.05
-"""How long an attempt should take, since other callers wait for it."""
-_TURN_ROUND_TRIPS = 4
-"""On a slow link or machine, an attempt should instead take this many times the duration of the
-quickest attempt so far.
-"""
 
 
 class _Call(Protocol):
@@ -80,8 +70,8 @@ class Series(Generic[C]):
         self._sent = self._unanswered = 0
         self._has_progressed = False
         self._taken_s = 0.0
-        self._quickest_s = math.inf
-        self._longest_s = timeout_s / 4
+        self._answer_bytes = 0
+        self._pace = Pace(timeout_s)
 
     def take(self, room: int, room_bytes: int) -> list[C]:
         """Remove and return the calls of the next attempt: the first, and as many more as fit."""
@@ -98,6 +88,7 @@ class Series(Generic[C]):
 
         self._sent = self._unanswered = len(calls)
         self._taken_s = time.monotonic()
+        self._answer_bytes = 0
         return calls
 
     def note(self, call: C, outcome: Ending, final: Ending | None) -> None:
@@ -120,6 +111,8 @@ class Series(Generic[C]):
             return
 
         if isinstance(final, ApplyResult):
+            self._answer_bytes += len(final.value or b"")
+
             # The series stops if the command's code is not deployed. Each further command would
             # wait for the deploy just as long, or be refused too.
             is_rejected = call.is_typed and not final.succeeded
@@ -173,11 +166,11 @@ class Series(Generic[C]):
         repeated, self._repeated = self._repeated, []
         self.waiting.extendleft(call for call, _ in reversed(repeated))
         self.is_under_way = bool(self.waiting) and not self.is_stopped
-        self.size = 1 if repeated else self._next_size(time.monotonic() - self._taken_s)
-        return bool(repeated)
 
-    def _next_size(self, took_s: float) -> int:
-        self._quickest_s = min(self._quickest_s, took_s)
-        turn_s = min(max(_TURN_S, _TURN_ROUND_TRIPS * self._quickest_s), self._longest_s)
-        factor = GROWTH if took_s * GROWTH <= turn_s else turn_s / took_s
-        return max(1, min(int(self._sent * factor), MAX_BATCH_COMMANDS))
+        if repeated:
+            self.size = 1
+            return True
+
+        took_s = time.monotonic() - self._taken_s
+        self.size = self._pace.next_size(Measured(self._sent, took_s, self._answer_bytes))
+        return False

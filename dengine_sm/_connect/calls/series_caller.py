@@ -13,7 +13,8 @@ from dengine_sm._base.concurrency.loop_thread import limit_of, too_late
 from dengine_sm._connect.calls.call import Call
 from dengine_sm._connect.calls.dispatcher import Dispatcher
 from dengine_sm._connect.calls.errors import failure
-from dengine_sm._connect.calls.series import GROWTH, Series
+from dengine_sm._connect.calls.pace import GROWTH
+from dengine_sm._connect.calls.series import Series
 from dengine_sm.contract import ApplyResult
 from dengine_sm.errors import BatchError, ClientError, DEngineError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS

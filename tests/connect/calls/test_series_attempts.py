@@ -8,7 +8,8 @@ from connect.calls.scripted_dispatcher import PlainCall, applied
 from dengine_sm import ApplyResult, ClientError, DeployPending, Outcome
 from dengine_sm._base.codec import encode
 from dengine_sm._connect.calls import series as series_module
-from dengine_sm._connect.calls.series import GROWTH, Series
+from dengine_sm._connect.calls.pace import GROWTH
+from dengine_sm._connect.calls.series import Series
 from dengine_sm.errors import ResultLostError
 from dengine_sm.log.contract import MAX_BATCH_COMMANDS
 

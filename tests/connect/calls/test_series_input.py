@@ -11,7 +11,7 @@ from support.polling import skip_time, until
 
 from dengine_sm import ApplyResult, BatchError, ClientError, Outcome, Rejected
 from dengine_sm._connect.calls import series_caller
-from dengine_sm._connect.calls.series import GROWTH
+from dengine_sm._connect.calls.pace import GROWTH
 from dengine_sm._connect.calls.series_caller import SeriesCaller
 
 
