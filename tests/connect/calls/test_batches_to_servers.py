@@ -1,0 +1,137 @@
+"""`execute_many` to the addresses of servers: few requests, in order and at most once."""
+
+import socket
+import threading
+from contextlib import closing, suppress
+
+import pytest
+from connect.calls.test_execute_many import Journal, counting
+from connect.calls.test_execute_many import machine as machine
+from connect.calls.test_execute_many import new_writer as new_writer
+from connect.calls.test_execute_many import steady_sizes as steady_sizes
+from connect.variants import connecting as connecting
+from support.polling import until
+from support.ports import free_port
+
+from dengine_sm import NodeConfig, Rejected, connect
+from dengine_sm.config import NodeSection, ServerSection
+
+pytestmark = pytest.mark.usefixtures("steady_sizes")
+only_blocking = pytest.mark.parametrize("connecting", [connect])
+MARK = 987_654_321
+"""The number of the command at which a `Relay` fails."""
+
+
+class Relay:
+    """A second address of a server, which passes one connection on until a request has `mark`.
+
+    The relay then drops its client. It keeps that request until `deliver` is called.
+    """
+
+    def __init__(self, server_address, mark, delivers_at_once):
+        host, port = server_address.split(":")
+        self._server = socket.create_connection((host, int(port)))
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self._mark = mark
+        self._delivers_at_once = delivers_at_once
+        self.held = b""
+        self._thread = threading.Thread(target=self._pass_requests, daemon=True)
+        self._thread.start()
+
+    def deliver(self):
+        self._server.sendall(self.held)
+
+    def close(self):
+        self._server.shutdown(socket.SHUT_RDWR)
+        self._server.close()
+        self._listener.close()
+
+    def _pass_requests(self):
+        client, _ = self._listener.accept()
+        self._listener.close()
+        threading.Thread(target=self._pass_answers, args=[client], daemon=True).start()
+
+        with client:
+            while (data := client.recv(1 << 20)) and self._mark not in data:
+                self._server.sendall(data)
+            self.held = data
+            client.shutdown(socket.SHUT_RDWR)
+        if self._delivers_at_once:
+            self.deliver()
+
+    def _pass_answers(self, client):
+        with suppress(OSError):
+            while data := self._server.recv(1 << 20):
+                if not self.held:
+                    client.sendall(data)
+
+
+@pytest.fixture
+def service(new_writer, tmp_path):
+    server = ServerSection(listen=f"127.0.0.1:{free_port()}")
+    writer = new_writer(NodeConfig(node=NodeSection(data_dir=tmp_path / "data"), server=server))
+    writer.address = server.listen
+    return writer.serve()
+
+
+def requests_of(client, monkeypatch):
+    """Return a list that gets the method of each request."""
+    servers = client.queue.sender.grpc.client.servers
+    usual = servers.call
+    methods = []
+
+    async def call(path, *arguments, **options):
+        methods.append(path.rpartition("/")[2])
+        return await usual(path, *arguments, **options)
+
+    monkeypatch.setattr(servers, "call", call)
+    return methods
+
+
+def test_commands_and_their_sessions_share_requests(service, new_writer, monkeypatch):
+    client = new_writer(service.address)
+    requests = requests_of(client, monkeypatch)
+
+    outcomes = client.note([*range(300), -1, 300], return_exceptions=True)
+
+    assert isinstance(outcomes.pop(300), Rejected)
+    assert outcomes == counting(301)
+    assert len(requests) < 60
+    assert service.read() == [*range(301)]
+
+
+@only_blocking
+@pytest.mark.parametrize("is_late", [False, True], ids=["lost answer", "late commit"])
+def test_a_batch_runs_once_and_in_order_across_a_failover(service, new_writer, machine, is_late):
+    numbers = [*range(40), MARK, *range(40, 80)]
+    mark = MARK.to_bytes(4) if machine is Journal else b"%d" % MARK
+    with closing(Relay(service.address, mark, delivers_at_once=not is_late)) as relay:
+        client = new_writer(f"{relay.address},{service.address}")
+
+        outcomes = client.note(numbers)
+
+        assert relay.held
+        if is_late:
+            proposer = service.core.committer or service.core.proposer
+            answered = sum(proposer.durations.counts)
+            relay.deliver()
+            until(lambda: sum(proposer.durations.counts) > answered)
+
+    assert outcomes == counting(81)
+    assert service.read() == numbers
+
+
+@only_blocking
+def test_a_batch_goes_on_in_new_sessions_if_the_node_has_lost_them(service, new_writer):
+    client = new_writer(service.address)
+    client.note(range(40))
+    queue = client.queue
+    queue._idle_sessions = [(session_id ^ 1 << 40, 0) for session_id, _ in queue._idle_sessions]
+    newest = queue._idle_sessions[-1][0] ^ 1 << 40
+    queue._idle_sessions.append((newest, 1000))  # the first attempt succeeds, and the next is large
+    for session_id, _ in queue._idle_sessions[:-1]:
+        queue.session_ids[session_id] = -1, queue.session_ids[newest][1]
+
+    assert client.note(range(40, 100)) == counting(100)[40:]
+    assert service.read() == [*range(100)]
