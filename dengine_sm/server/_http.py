@@ -32,6 +32,7 @@ JSON = {
     "cache-control": "no-store",
     "x-content-type-options": "nosniff",
 }
+BYTES = JSON | {"content-type": "application/octet-stream"}
 ASKS_FOR_LOGIN = {"www-authenticate": 'Basic realm="dengine-sm", charset="UTF-8"'}
 
 logger = logging.getLogger("dengine_sm.server")

@@ -1,4 +1,4 @@
-"""Gives the result of an HTTP query an `ETag`, and lets a request wait for another result.
+"""Gives the result of `/query` an `ETag`, and lets a request wait for another result.
 
 A *tag* is a digest of the result's bytes, so it is the same on every host and after a restart.
 `If-None-Match` follows RFC 9110, except that a POST gets 304 instead of 412, because a posted query
@@ -10,20 +10,22 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing, asynccontextmanager
 
 import attrs
 
 from dengine_sm._rpc._web import Answer
-from dengine_sm.kv._users import Right
+from dengine_sm.contract import ReadConsistency
+from dengine_sm.errors import QueryError
 from dengine_sm.node import CutOffError, Node
-from dengine_sm.server._access import Access
-from dengine_sm.server._http import JSON, HttpError
+from dengine_sm.node._internal import core_of
+from dengine_sm.server._access import READ_ALL, Access
+from dengine_sm.server._http import BYTES, HttpError, Limits
 
 LONGEST_WAIT_S = 120
-"""A longer wait is shortened to this. It is below half of `Limits.idle_s`, after which a client of
-HTTP/2 would have to answer a ping.
+"""A longer wait is shortened to this. It is below half of `_rpc.Limits.idle_s`, after which a
+client of HTTP/2 would have to answer a ping.
 """
 _LONG_BYTES = 256 << 10
 """A result that is longer than this is hashed in a thread, not on the event loop."""
@@ -31,18 +33,6 @@ _LISTED_TAG = re.compile(r'(?:W/)?("[^"]*")|([^\s,"]+)')
 _QUOTED = r'"(?:[^"\\]|\\.)*+"?'
 _PREFERENCE = re.compile(rf'(?:[^,"]|{_QUOTED})++')
 _SECONDS = re.compile(r'("?)([0-9]+)\1')
-
-
-@attrs.frozen
-class HttpQuery:
-    """The query of a request whose user has passed the check of `right`."""
-
-    right: Right
-    content_type: str
-    read: Callable[[], Awaitable[bytes]]
-    """Returns the present result."""
-    watch: Callable[[], AsyncGenerator[bytes]]
-    """Yields the present result, and again whenever it has changed."""
 
 
 @attrs.frozen
@@ -87,11 +77,12 @@ def _tag_of(result: bytes) -> str:
 
 
 class Waits:
-    """Answers the HTTP queries of one server, at once or when their result has changed."""
+    """Answers the requests for `/query` of one server, at once or when their result has changed."""
 
-    def __init__(self, node: Node, access: Access) -> None:
+    def __init__(self, node: Node, access: Access, limits: Limits) -> None:
         self._node = node
         self._access = access
+        self._limits = limits
         self._scopes: set[asyncio.Timeout] = set()
         """One scope for each waiting request, by which `close` interrupts it."""
         self._is_closed = False
@@ -105,25 +96,28 @@ class Waits:
         while self._scopes:
             self._scopes.pop().reschedule(0)
 
-    async def answer(self, query: HttpQuery, headers: Mapping[str, str]) -> Answer:
+    async def answer(
+        self, query: bytes, consistency: ReadConsistency, headers: Mapping[str, str]
+    ) -> Answer:
         """Answer with the query's result and its tag, or with 304 if the caller has that result."""
         known = _KnownTags.of(headers.get("if-none-match", ""))
         wait_s = _wait_in(headers.get("prefer", "")) if known.tags else None
         if wait_s:
             latest = await self._wait(query, headers, known, wait_s)
         else:
-            latest = await self._tagged(await query.read())
+            result = await self._node.query_bytes(query, consistency=consistency)
+            latest = await self._tagged(result)
 
-        fields = {"etag": latest.tag, "cache-control": JSON["cache-control"]}
+        fields = {"etag": latest.tag, "cache-control": BYTES["cache-control"]}
         if wait_s is not None:
             fields["preference-applied"] = f"wait={wait_s}"
 
         if latest.tag in known:
             return 304, fields, b""
-        return 200, JSON | fields | {"content-type": query.content_type}, latest.result
+        return 200, BYTES | fields, latest.result
 
     async def _wait(
-        self, query: HttpQuery, headers: Mapping[str, str], known: _KnownTags, wait_s: int
+        self, query: bytes, headers: Mapping[str, str], known: _KnownTags, wait_s: int
     ) -> _Tagged:
         """Wait as a watch does: only while the node serves, and the user has the right."""
         try:
@@ -132,17 +126,17 @@ class Waits:
                 try:
                     latest = await self._next_result(query, known, wait_s)
                 except Exception:
-                    await self._access.check_request(headers, [query.right])
+                    await self._access.check_request(headers, [READ_ALL])
                     raise
-                await self._access.check_request(headers, [query.right])
+                await self._access.check_request(headers, [READ_ALL])
                 return latest
         except CutOffError:
             raise HttpError(503, "Unavailable", "this node is cut off from the log") from None
 
-    async def _next_result(self, query: HttpQuery, known: _KnownTags, wait_s: int) -> _Tagged:
+    async def _next_result(self, query: bytes, known: _KnownTags, wait_s: int) -> _Tagged:
         """Return the first result that is not known, or the latest one after `wait_s`."""
         deadline_s = asyncio.get_running_loop().time() + wait_s
-        async with aclosing(query.watch()) as results:
+        async with aclosing(core_of(self._node).watched_queries.answers(query)) as results:
             # The first result comes from the watch, so that no change falls before the wait. It has
             # no time limit, because 304 would be a guess without it.
             latest = await self._tagged(await anext(results))
@@ -173,7 +167,12 @@ class Waits:
                 raise
             raise stopping from None
 
-    async def _tagged(self, result: bytes) -> _Tagged:
+    async def _tagged(self, answer: bytes | str) -> _Tagged:
+        """Tag the machine's answer. Text is what a watch gives for a `QueryError`."""
+        if isinstance(answer, str):
+            raise QueryError(answer)
+
+        result = self._limits.limited(answer)
         if len(result) <= _LONG_BYTES:
             return _Tagged(result, _tag_of(result))
 

@@ -1,4 +1,4 @@
-"""An HTTP query has an `ETag`, and waits for a change with `If-None-Match` and `Prefer: wait`."""
+"""`/query` has an `ETag`, and waits for a change with `If-None-Match` and `Prefer: wait`."""
 
 import asyncio
 import json
@@ -13,7 +13,7 @@ from support.cut_off_logs import cluster_of  # noqa: F401 - a fixture
 from support.lines import Lines, node_of
 from support.polling import skip_time, until_async
 
-from dengine_sm import Machine, Node, QueryError, Rejected, SimpleStateMachine, command, query
+from dengine_sm import Machine, Node, QueryError, SimpleStateMachine
 from dengine_sm._rpc import Limits
 from dengine_sm.config import ServerSection
 from dengine_sm.kv._users import User, Users, hash_token
@@ -50,18 +50,6 @@ class Note(SimpleStateMachine):
 class TypedNote(Machine):
     text: str = ""
 
-    @command
-    def write(self, text: str) -> None:
-        self.text = text
-
-    @query
-    def read(self, prefixes: list[str]) -> str:
-        if self.text == "refuse":
-            raise Rejected("refused")
-        if self.text == "crash":
-            raise KeyError("a bug")
-        return prefixes.pop() + self.text
-
 
 @attrs.frozen
 class Response:
@@ -70,13 +58,13 @@ class Response:
     body: bytes
 
 
-async def send(address, path, *headers, method="GET", body=b""):
+async def send(address, path, *headers, method="GET"):
     """Send a request by HTTP/1.1. If this is cancelled, the connection is closed."""
     reader, writer = await asyncio.open_connection(*address.split(":"))
     try:
         http = h11.Connection(h11.CLIENT)
-        fields = [("Host", address), ("Content-Length", str(len(body))), *headers]
-        writer.write(http.send(h11.Request(method=method, target=path, headers=fields)) + body)
+        fields = [("Host", address), *headers]
+        writer.write(http.send(h11.Request(method=method, target=path, headers=fields)))
 
         events = []
         while not isinstance(event := http.next_event(), h11.EndOfMessage):
@@ -96,35 +84,24 @@ async def send(address, path, *headers, method="GET", body=b""):
 class Served:
     node: Node
     server: NodeServer
-    is_typed: bool = False
 
     async def write(self, text):
-        if self.is_typed:
-            await self.node.execute(TypedNote.write, text)
-        else:
-            await self.node.propose(text.encode())
+        await self.node.propose(text.encode())
 
     async def ask(self, *headers, method="GET"):
-        if self.is_typed:
-            path, parameters, body = "/machine/queries/read", '?prefixes=[""]', b'{"prefixes":[""]}'
-        else:
-            path, parameters, body = "/query", "?q=", b""
+        path = "/query" if method == "POST" else "/query?q="
+        return await send(self.server.address, path, *headers, method=method)
 
-        if method == "POST":
-            headers += (("Content-Type", "application/json"),)
-            return await send(self.server.address, path, *headers, method=method, body=body)
-        return await send(self.server.address, path + parameters, *headers, method=method)
+    def watches(self):
+        waiting = core_of(self.node).watched_queries._waiting
+        return [watch for watches in waiting.values() for watch in watches]
 
     def count_watches(self):
-        watched = core_of(self.node).watched_queries
-        return len(watched.of_machine._rows.waiting) + sum(map(len, watched._waiting.values()))
+        return len(self.watches())
 
     def count_waits(self):
         """Count the watches that have got their first result, and wait for another."""
-        watched = core_of(self.node).watched_queries
-        watches = [watch for watches in watched._waiting.values() for watch in watches]
-        answered = sum(watch.answer is not None for watch in watches)
-        return answered + len(watched.of_machine._rows.waiting)
+        return sum(watch.answer is not None for watch in self.watches())
 
     async def begin_wait(self, *headers, method="GET"):
         """Return the task of a request that waits for a change of the present result."""
@@ -139,23 +116,17 @@ class Served:
 @asynccontextmanager
 async def serving(machine, directory, **options):
     async with node_of(machine, directory) as node, NodeServer(node, **options) as server:
-        yield Served(node, server, is_typed=machine is TypedNote)
+        yield Served(node, server)
 
 
 @pytest.fixture
 async def note(tmp_path):
-    async with serving(Note, tmp_path) as served:
-        yield served
-
-
-@pytest.fixture(params=[Note, TypedNote])
-async def any_note(request, tmp_path):
-    async with serving(request.param, tmp_path, max_answer_bytes=1000) as served:
+    async with serving(Note, tmp_path, max_answer_bytes=1000) as served:
         yield served
 
 
 @pytest.mark.parametrize("method", ["GET", "POST", "HEAD"])
-@pytest.mark.parametrize("machine", [Note, Lines, TypedNote])
+@pytest.mark.parametrize("machine", [Note, Lines])
 async def test_a_wait_ends_with_the_changed_result(tmp_path, machine, method):
     async with serving(machine, tmp_path) as served:
         waiting = await served.begin_wait(method=method)
@@ -171,24 +142,24 @@ async def test_a_wait_ends_with_the_changed_result(tmp_path, machine, method):
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-async def test_a_wait_without_a_change_ends_with_304(any_note, method):
-    await any_note.write("same")
-    tag = (await any_note.ask()).headers["etag"]
-    waiting = await any_note.begin_wait(method=method)
+async def test_a_wait_without_a_change_ends_with_304(note, method):
+    await note.write("same")
+    tag = (await note.ask()).headers["etag"]
+    waiting = await note.begin_wait(method=method)
 
-    await any_note.write("same")
+    await note.write("same")
     skip_time(100)
 
     headers = {"etag": tag, "cache-control": "no-store", "preference-applied": "wait=100"}
     assert await waiting == Response(304, headers, b"")
-    assert any_note.count_watches() == 0
+    assert note.count_watches() == 0
 
 
-async def test_a_change_before_the_wait_is_answered_at_once(any_note):
-    tag = (await any_note.ask()).headers["etag"]
-    await any_note.write("news")
+async def test_a_change_before_the_wait_is_answered_at_once(note):
+    tag = (await note.ask()).headers["etag"]
+    await note.write("news")
 
-    observed = await any_note.ask(("If-None-Match", tag), WAIT)
+    observed = await note.ask(("If-None-Match", tag), WAIT)
 
     assert observed.status == 200
     assert b"news" in observed.body
@@ -214,24 +185,24 @@ async def test_a_change_just_after_the_first_result_is_not_missed(tmp_path, monk
         assert (await waiting).body == b"news"
 
 
-async def test_a_result_that_has_changed_back_is_no_change(any_note):
-    await any_note.write("first")
-    known = ("If-None-Match", (await any_note.ask()).headers["etag"])
-    await any_note.write("other")
-    await any_note.write("first")
+async def test_a_result_that_has_changed_back_is_no_change(note):
+    await note.write("first")
+    known = ("If-None-Match", (await note.ask()).headers["etag"])
+    await note.write("other")
+    await note.write("first")
 
-    assert (await any_note.ask(known)).status == 304
+    assert (await note.ask(known)).status == 304
 
 
-async def test_a_wait_goes_on_among_results_that_the_caller_has(any_note):
-    await any_note.write("other")
-    other = ("If-None-Match", (await any_note.ask()).headers["etag"])
-    await any_note.write("first")
-    waiting = await any_note.begin_wait(other)
+async def test_a_wait_goes_on_among_results_that_the_caller_has(note):
+    await note.write("other")
+    other = ("If-None-Match", (await note.ask()).headers["etag"])
+    await note.write("first")
+    waiting = await note.begin_wait(other)
 
     for text in ("other", "first", "news"):
-        await any_note.write(text)
-        await any_note.ask()
+        await note.write(text)
+        await note.ask()
 
     assert b"news" in (await waiting).body
 
@@ -313,17 +284,17 @@ async def test_a_wildcard_waits_through_every_change(note):
 
 
 @pytest.mark.parametrize("text", ["refuse", "crash", "long" * 300], ids=lambda text: text[:6])
-async def test_an_error_ends_a_wait_as_it_ends_a_plain_query(any_note, text):
-    waiting = await any_note.begin_wait()
+async def test_an_error_ends_a_wait_as_it_ends_a_plain_query(note, text):
+    waiting = await note.begin_wait()
 
-    await any_note.write(text)
+    await note.write(text)
 
-    expected = await any_note.ask()
+    expected = await note.ask()
     assert expected.status >= 400
     assert "etag" not in expected.headers
     assert await waiting == expected
-    assert await any_note.ask(("If-None-Match", "*"), WAIT) == expected
-    assert any_note.count_watches() == 0
+    assert await note.ask(("If-None-Match", "*"), WAIT) == expected
+    assert note.count_watches() == 0
 
 
 @pytest.mark.parametrize("machine", ["memory", TypedNote])
@@ -334,12 +305,12 @@ async def test_a_machine_without_handle_query_refuses_a_wait(tmp_path, machine):
     assert observed.status == 501
 
 
-async def test_a_caller_that_leaves_leaves_no_watch(any_note):
-    waiting = await any_note.begin_wait()
+async def test_a_caller_that_leaves_leaves_no_watch(note):
+    waiting = await note.begin_wait()
 
     waiting.cancel()
 
-    await until_async(lambda: any_note.count_watches() == 0, timeout_s=30)
+    await until_async(lambda: note.count_watches() == 0, timeout_s=30)
 
 
 @pytest.mark.parametrize("ending", ["change", "error", "time"])
@@ -369,15 +340,15 @@ async def test_a_revoked_user_learns_nothing(tmp_path, monkeypatch, ending, name
 
 
 @pytest.mark.parametrize("stopped", ["server", "node"])
-async def test_a_stop_ends_a_wait_and_is_not_delayed(any_note, stopped):
-    waiting = await any_note.begin_wait()
+async def test_a_stop_ends_a_wait_and_is_not_delayed(note, stopped):
+    waiting = await note.begin_wait()
 
     async with asyncio.timeout(30):
-        await (any_note.server.stop(grace_s=60) if stopped == "server" else any_note.node.stop())
+        await (note.server.stop(grace_s=60) if stopped == "server" else note.node.stop())
 
     observed = await waiting
     assert (observed.status, json.loads(observed.body)["error"]) == (503, "Unavailable")
-    assert any_note.count_watches() == 0
+    assert note.count_watches() == 0
 
 
 @pytest.mark.slow

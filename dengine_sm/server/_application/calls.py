@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, suppress
-from functools import partial
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from dengine_sm._base.reporting import tracing
@@ -80,46 +79,30 @@ async def call_machine(
 
 async def watch_query(node: Node, query: bytes, call: Any) -> None:
     """Send the result of an encoded query, and send it again whenever it has changed."""
-    async with aclosing(changing_results(node, partial(run_query, node, query))) as results:
-        async for result in results:
-            await call.send(command_result(result))
-
-
-async def changing_results(node: Node, run: Callable[[ReadSet], Awaitable[T]]) -> AsyncGenerator[T]:
-    """Yield a query's result, and again whenever it has changed.
-
-    `run` runs the query, and records the rows that it reads in its argument.
-    """
-    last_result = None
+    sent = None
     read = ReadSet()
     while True:
         index = node.last_applied.index
-        if last_result is None or await read_machine(
+        if sent is None or await read_machine(
             node, lambda application: application.has_changed(read)
         ):
-            result = await run(read)
-            if result != last_result:
-                last_result = result
-                yield result
+            result = await run_query(node, query, read)
+            if result != sent:
+                sent = result
+                await call.send(command_result(result))
         await core_of(node).watched_queries.of_machine.next_change(read, index)
 
 
-async def show_query(
-    node: Node,
-    call: Any,
-    arguments: list[Any],
-    show: Callable[[Any], T],
-    read: ReadSet | None = None,
-) -> T:
+async def show_query(node: Node, call: Any, arguments: list[Any], show: Callable[[Any], T]) -> T:
     """Run a query whose arguments were parsed from text, and return `show(result)`.
 
-    `show` is called in the query's thread. For a watch, `read` records the rows that it reads.
+    `show` is called in the query's thread.
     """
     try:
         return await read_machine(
             node,
             tracing.bound(
-                lambda application: show(application.run_query(call, [Parsed(arguments)], {}, read))
+                lambda application: show(application.run_query(call, [Parsed(arguments)], {}))
             ),
         )
     except Exception as exc:
