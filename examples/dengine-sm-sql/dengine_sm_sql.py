@@ -40,14 +40,6 @@ DATES = ["date", "time", "datetime", "julianday", "unixepoch", "strftime", "time
 CLOCK = r"(?i)\b(now|localtime|utc|subsec|subsecond)\b"
 
 
-def parse(command: bytes) -> Any:
-    """Return a command as a list of its statement and its parameters."""
-    if not command.startswith(b"["):
-        return [command.decode()]
-    reject_deep_json(command)
-    return json.loads(command)
-
-
 class Database(SimpleStateMachine):
     """Runs each command as a transaction, and rejects SQL that could differ between replicas."""
 
@@ -69,7 +61,9 @@ class Database(SimpleStateMachine):
         """Run a statement, and return its rows."""
         self._refusal, self._written, self._is_limited = "", set[str](), False
         try:
-            sql, *parameters = parse(command)
+            if is_json := command.startswith(b"["):
+                reject_deep_json(command)
+            sql, *parameters = json.loads(command) if is_json else [command.decode()]
             if not re.match(rf"(?is)(?>\s|--.*?\n|/\*.*?\*/)*({STATEMENTS})\b", sql):
                 raise Rejected(f"expected a statement that begins with {STATEMENTS}")
             if local := re.search(LOCAL, sql):

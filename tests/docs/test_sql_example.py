@@ -107,10 +107,16 @@ def db(tmp_path):
     db.stop()
 
 
-def test_it_has_at_most_85_lines_of_code():
+def test_it_has_at_most_82_lines_of_code():
     code = re.sub(r'(?s)""".*?"""', "", MODULE.read_text())
 
-    assert len(re.findall(r"(?m)^ *[^#\s]", code)) <= 85
+    assert len(re.findall(r"(?m)^ *[^#\s]", code)) <= 82
+
+
+def test_brackets_in_plain_sql_are_no_nested_json(db):
+    [result] = apply(db, f"INSERT INTO t VALUES ('{'[' * 100}')")
+
+    assert result.succeeded
 
 
 @pytest.mark.parametrize("reason", REFUSED)
