@@ -86,13 +86,10 @@ class Waits:
         self._scopes: set[asyncio.Timeout] = set()
         """One scope for each waiting request, by which `close` interrupts it."""
         self._is_closed = False
-        self._last_long: tuple[bytes, asyncio.Future[str]] | None = None
-        """The last long result and its tag. Comparing it is much cheaper than hashing it again."""
 
     def close(self) -> None:
         """End all waits with 503, and refuse new ones, so that they do not delay a stop."""
         self._is_closed = True
-        self._last_long = None
         while self._scopes:
             self._scopes.pop().reschedule(0)
 
@@ -173,12 +170,6 @@ class Waits:
             raise QueryError(answer)
 
         result = self._limits.limited(answer)
-        if len(result) <= _LONG_BYTES:
-            return _Tagged(result, _tag_of(result))
-
-        if self._last_long is None or self._last_long[0] != result:
-            hashing = asyncio.get_running_loop().run_in_executor(None, _tag_of, result)
-            self._last_long = result, hashing
-
-        # Other requests may wait for the same future, so this one must not cancel it.
-        return _Tagged(result, await asyncio.shield(self._last_long[1]))
+        is_long = len(result) > _LONG_BYTES
+        tag = await asyncio.to_thread(_tag_of, result) if is_long else _tag_of(result)
+        return _Tagged(result, tag)

@@ -4,6 +4,7 @@ import asyncio
 import json
 import shutil
 import threading
+import tracemalloc
 from contextlib import asynccontextmanager
 
 import attrs
@@ -219,6 +220,19 @@ async def test_a_tag_depends_only_on_the_result(tmp_path, size):
     x_tag, y_tag, *_ = tags
     assert x_tag != y_tag
     assert tags == [x_tag, y_tag, x_tag, y_tag]
+
+
+async def test_a_long_result_is_not_kept_after_its_answer(tmp_path, monkeypatch):
+    size = 4 << 20
+    monkeypatch.setattr(Note, "query", lambda self, query: bytes(size))
+    async with serving(Note, tmp_path) as served:
+        tracemalloc.start()
+        try:
+            assert (await served.ask(method="HEAD")).headers["content-length"] == str(size)
+
+            await until_async(lambda: tracemalloc.get_traced_memory()[0] < size, timeout_s=10)
+        finally:
+            tracemalloc.stop()
 
 
 async def test_if_none_match_is_a_list_of_strong_or_weak_tags(note):
