@@ -6,13 +6,12 @@ import math
 import shutil
 import sqlite3
 from contextlib import closing
-from dataclasses import dataclass
 
 import pytest
 from support.applications import builder
 from support.cli import cli, cli_async
 from support.leases import AddsExpiry, Leases, OnWallClock, Stuck
-from support.polling import until, until_async
+from support.polling import until_async
 
 from dengine_sm import (
     Entry,
@@ -50,7 +49,7 @@ def variant(**members):
 
 
 class Plain:
-    """Has no clock, so a command names the time."""
+    """Has no base class, and so no clock."""
 
     snapshot_format = "plain/1"
     due_ms = None
@@ -89,13 +88,6 @@ def test_a_watch_and_a_local_query_see_the_change(tmp_path):
 
         assert b'"a"' in next(answers)
         assert b'"a"' in leases.query(b"expired")
-
-
-def test_a_plain_class_is_woken(tmp_path):
-    with connect(Plain, tmp_path) as plain, plain.serve():
-        plain.execute(b"20")
-
-        until(lambda: plain.query(b"") == b"null")
 
 
 async def test_a_deadline_precedes_the_command_of_its_entry(tmp_path):
@@ -184,11 +176,13 @@ async def test_the_tools_treat_an_expiry_as_they_treat_a_command(tmp_path):
         await node.propose(b"take b 30000")
         shutil.copytree(tmp_path / "running", data)
 
-    history = await cli_async("history", "--target", data)
+    commands = await cli_async("history", "--target", data)
+    history = await cli_async("history", "--target", data, "--all")
     await cli_async("verify", "--target", data, "--replay", "--machine", "support.leases:Leases")
     for index in 1, 2:
         await cli_async("restore", data, "--until", index, "--target", tmp_path / str(index))
 
+    assert "(time passes)" not in commands.stdout
     assert "(time passes)" in history.stdout.splitlines()[2]
     async with node_at(clock, Leases, tmp_path / "2") as node:
         assert await expired_on(node) == [["a", 2]]
@@ -276,38 +270,68 @@ async def _async(self):
     pass
 
 
-@pytest.mark.parametrize("base", [Leases, Plain])
 @pytest.mark.parametrize(
     ("members", "finding"),
     [
-        ({"next_deadline": None}, "on_deadline: is never called without def next_deadline"),
         ({"on_deadline": _async}, "on_deadline: is async"),
         ({"on_deadline": lambda self: (yield)}, "on_deadline: is a generator"),
         ({"on_deadline": lambda self, now: None}, r"on_deadline: takes \(self, now\)"),
         ({"next_deadline": property(lambda self: 1)}, "next_deadline: is no method"),
     ],
 )
-def test_a_class_that_could_not_be_woken_is_refused(tmp_path, base, members, finding):
+def test_a_class_that_could_not_be_woken_is_refused(tmp_path, members, finding):
     with pytest.raises(PluginError, match=finding):
-        builder(type("Wrong", (base,), members), tmp_path).build()
+        builder(variant(**members), tmp_path).build()
 
 
-@pytest.mark.parametrize("name", ["advance", "on_deadline"])
-def test_a_method_of_the_author_is_left_alone(tmp_path, name):
-    members = {"next_deadline": None, "on_deadline": None, name: lambda self, job: 1 / 0}
+def test_a_plain_class_with_both_methods_is_refused(tmp_path):
+    with pytest.raises(PluginError, match="only a subclass of SimpleStateMachine is woken"):
+        builder(Plain, tmp_path).build()
+
+
+@pytest.mark.parametrize(
+    "members", [{"next_deadline": None}, {"on_deadline": lambda self, now: 1 / 0}]
+)
+def test_a_plain_class_keeps_methods_that_are_not_for_the_node(tmp_path, members):
+    with connect(type("Own", (Plain,), members), tmp_path) as plain, plain.serve():
+        plain.execute(b"0")
+        plain.execute(b"0")
+
+        assert plain.query(b"") == b"0"
+
+
+def _assign_callback(self):
+    Leases.__init__(self)
+    self.on_deadline = lambda: 1 / 0
+
+
+@pytest.mark.parametrize(
+    "own",
+    [
+        {"advance": lambda self: 1 / 0},
+        {"on_deadline": lambda self: 1 / 0},
+        {"on_deadline": lambda self, job: 1 / 0},
+        {"__init__": _assign_callback},
+    ],
+)
+def test_a_method_of_the_author_is_left_alone(tmp_path, own):
+    members = {"next_deadline": None, "on_deadline": None} | own
 
     with connect(variant(**members), tmp_path) as leases, leases.serve():
         assert leases.execute(b"take a 0") == b"1"
         assert leases.execute(b"take b 0") == b"2"
 
 
-def test_check_names_a_lone_next_deadline(monkeypatch, tmp_path):
+def test_check_names_a_lone_method(monkeypatch, tmp_path):
     (tmp_path / "lone.py").write_text(
-        "from support.leases import Leases\nclass Lone(Leases):\n    on_deadline = None\n"
+        "from support.leases import Leases\n"
+        "class Lone(Leases):\n    on_deadline = None\n"
+        "class Handler(Leases):\n    next_deadline = None\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
 
     assert "Lone has next_deadline but no on_deadline" in cli("check", "lone:Lone").stderr
+    assert "Handler has on_deadline but no next_deadline" in cli("check", "lone:Handler").stderr
     assert cli("check", "support.leases:Leases").stderr == ""
 
 
@@ -331,17 +355,6 @@ def test_pass_time_stops_at_each_deadline():
     assert (leases.entry.index, leases.entry.elapsed_ms) == (4, 30)
 
 
-def test_pass_time_keeps_the_clock_of_a_plain_class():
-    plain = Plain()
-    plain.apply(b"30")
-
-    pass_time(plain, 29)
-    before = plain.due_ms
-    pass_time(plain, 1)
-
-    assert (before, plain.due_ms) == (30, None)
-
-
 def test_pass_time_lets_a_deadline_stay_due_under_an_earlier_format():
     leases = holding(AddsExpiry, "a 10")
     leases.entry = Entry(5, 1, 0, 0, b"", format="leases/1")
@@ -361,18 +374,13 @@ def test_pass_time_raises_for_a_deadline_that_cannot_work(cls, finding):
         pass_time(leases, 10)
 
 
-@dataclass(slots=True)
-class Slotted:
-    apply = query = save = load = None
-
-
 @pytest.mark.parametrize(
     ("machine", "ms", "error", "text"),
     [
         (Leases(), 0.5, TypeError, "expected an int"),
         (Leases(), -1, ValueError, "never goes back"),
         (Leases, 1, TypeError, "that no node runs"),
-        (Slotted(), 1, TypeError, "weakref_slot=True"),
+        (Plain(), 1, TypeError, "expected a SimpleStateMachine"),
     ],
 )
 def test_pass_time_refuses_wrong_arguments(machine, ms, error, text):

@@ -1,4 +1,4 @@
-"""Wakes a four-method machine that has `next_deadline` and `on_deadline`.
+"""Wakes a `SimpleStateMachine` that has `next_deadline` and `on_deadline`.
 
 The deadline follows from the state, and `on_deadline` runs at each entry at which it is due. So
 every replica calls it at the same entries, whichever node has appended them, and for whatever
@@ -27,10 +27,11 @@ IS_WALL_CLOCK = (
     "next_deadline: returned what looks like a wall-clock time, which would be due in decades. "
     "Compute deadlines from self.entry.elapsed_ms, not from time_ms or the system's clock"
 )
-_LONE_HANDLER = (
-    "on_deadline: is never called without def next_deadline(self), which says when. Add that "
-    "method, or rename this one if it is only for your own code"
+_NO_CLOCK = (
+    "on_deadline: only a subclass of SimpleStateMachine is woken, because a deadline needs the "
+    "clock of self.entry. Inherit from it, or rename this method if it is only for your own code"
 )
+_METHODS = ("next_deadline", "on_deadline")
 
 
 class HasDeadlines(Protocol):
@@ -45,7 +46,12 @@ class HasDeadlines(Protocol):
 
 def is_woken(cls: type) -> bool:
     """Tell whether a class has both `next_deadline` and `on_deadline`."""
-    return has_next_deadline(cls) and callable(getattr(cls, "on_deadline", None))
+    return has_next_deadline(cls) and has_on_deadline(cls)
+
+
+def has_on_deadline(cls: type) -> bool:
+    """Tell whether a class has a method `on_deadline`."""
+    return callable(getattr(cls, "on_deadline", None))
 
 
 def has_next_deadline(cls: type) -> bool:
@@ -55,17 +61,20 @@ def has_next_deadline(cls: type) -> bool:
 
 def deadline_findings(cls: type) -> list[str]:
     """Return a message for each mistake in a class's `next_deadline` and `on_deadline`."""
-    if not is_woken(cls):
-        # An `on_deadline` that takes arguments cannot be meant for the node.
-        is_lone = not _misfit(cls, "on_deadline")
-        return [_LONE_HANDLER] if is_lone else []
+    if not is_woken(cls):  # either method alone may be the author's own
+        return []
 
     return [
         f"{name}: {misfit}, expected def {name}(self). A node calls next_deadline and on_deadline "
         "if a class has both; rename them if they are only for your own code"
-        for name in ("next_deadline", "on_deadline")
+        for name in _METHODS
         if (misfit := _misfit(cls, name))
     ]
+
+
+def plain_deadline_findings(cls: type) -> list[str]:
+    """Return a message if a plain class seems to expect that a node wakes it."""
+    return [] if any(_misfit(cls, name) for name in _METHODS) else [_NO_CLOCK]
 
 
 def _misfit(cls: type, name: str) -> str:

@@ -1,20 +1,19 @@
-"""Lets time pass for a four-method machine that no node runs."""
+"""Lets time pass for a `SimpleStateMachine` that no node runs."""
 
 from __future__ import annotations
 
 import attrs
 
 from dengine_sm._adapters.simple import SimpleStateMachine, deadlines
-from dengine_sm._adapters.simple.boundary import is_plain_object
 from dengine_sm._adapters.simple.definition import violation
 from dengine_sm._adapters.simple.subclass import runner_of, supplied_to
 from dengine_sm._base.system.clock import ManualClock
-from dengine_sm.contract import Entry, PlainStateMachine
+from dengine_sm.contract import Entry
 
 _START = Entry(index=0, term=1, time_ms=ManualClock().wall_ms(), elapsed_ms=0, data=b"")
 
 
-def pass_time(machine: SimpleStateMachine | PlainStateMachine, ms: int) -> None:
+def pass_time(machine: SimpleStateMachine, ms: int) -> None:
     """Move a machine's clock in a unit test, and call `on_deadline` at each deadline on the way.
 
         lease = Lease()
@@ -26,7 +25,7 @@ def pass_time(machine: SimpleStateMachine | PlainStateMachine, ms: int) -> None:
     The clock begins at the `entry` that the test has assigned, or else at an `elapsed_ms` of 0.
 
     Args:
-        machine: a plain object, such as `Lease()` or the result of `without_node`.
+        machine: an object that no node runs, such as `Lease()` or the result of `without_node`.
         ms: the milliseconds that pass. With 0, only what is due already is handled.
 
     Raises:
@@ -48,17 +47,10 @@ def pass_time(machine: SimpleStateMachine | PlainStateMachine, ms: int) -> None:
 
 def _require_unit_test(machine: object) -> None:
     cls = type(machine)
-    if runner_of(machine) or not (
-        isinstance(machine, SimpleStateMachine) or is_plain_object(machine)
-    ):
+    if not isinstance(machine, SimpleStateMachine) or runner_of(machine):
         raise TypeError(
-            "expected an object with apply, query, save and load that no node runs, such as "
-            f"Lease() or without_node(Lease, directory), observed {machine!r:.80}"
-        )
-    if not cls.__weakrefoffset__:
-        raise TypeError(
-            f"pass_time needs a weak reference to keep the clock of {cls.__name__}; add "
-            "'__weakref__' to its __slots__, or weakref_slot=True to its dataclass"
+            "expected a SimpleStateMachine that no node runs, such as Lease() or "
+            f"without_node(Lease, directory), observed {machine!r:.80}"
         )
     if findings := deadlines.deadline_findings(cls):
         raise violation(cls, *findings)
