@@ -1,4 +1,4 @@
-"""A proxy on loopback that puts a PostgreSQL server at a distance."""
+"""A proxy on loopback that puts a server at a distance."""
 
 from __future__ import annotations
 
@@ -24,7 +24,12 @@ class _Link:
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        answers, to_server = await asyncio.open_connection("127.0.0.1", self._port)
+        try:
+            answers, to_server = await asyncio.open_connection("127.0.0.1", self._port)
+        except ConnectionRefusedError:  # the server is still starting
+            writer.close()
+            return
+
         self.connections += 1
         with suppress(asyncio.CancelledError):
             await asyncio.gather(self._carry(reader, to_server), self._carry(answers, writer))

@@ -1,7 +1,8 @@
-"""Name lookups, late records and the text of a secret file, for the bundled logs."""
+"""Name lookups, late records, the text of a secret file and uploads, for the bundled logs."""
 
 from dengine_sm._base.system import lookups
 from dengine_sm._base.text.inputs import decode
 from dengine_sm.log._records import delayed_record
+from dengine_sm.log._upload_window import UploadWindow
 
-__all__ = ["decode", "delayed_record", "lookups"]
+__all__ = ["UploadWindow", "decode", "delayed_record", "lookups"]

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 from contextlib import ExitStack
+from functools import partial
 from itertools import cycle
 
 import pytest
@@ -14,6 +15,7 @@ from support.polling import until_async
 
 from dengine_sm import CommitLogError, DEngineError, NotRunningError
 from dengine_sm.kv import Put, encode_command
+from dengine_sm.log import _upload_window
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 
@@ -180,6 +182,110 @@ async def test_a_download_yields_nothing_after_a_deleted_chunk(store):
         await anext(chunks)
 
 
+@pytest.fixture
+def wide_window(monkeypatch):
+    """Let the window of an upload grow from the first chunk on, however slow the answers are."""
+    monkeypatch.setattr(_upload_window, "_FIRST_BYTES", 1)
+    monkeypatch.setattr(_upload_window, "_SLOWDOWN", 1e9)
+
+
+def delay_writes(monkeypatch, wait):
+    """Await `wait(number, send)` before the write of each chunk; return the numbers under way."""
+    call = Link.call
+    under_way = set()
+
+    async def delayed(link, request):
+        puts = [one.request_put for one in getattr(request, "success", ())]
+        if not (puts and b"@blobs/" in puts[0].key and puts[0].value):
+            return await call(link, request)
+
+        number = int(puts[0].key.rpartition(b"/")[2])
+        under_way.add(number)
+        try:
+            await wait(number, partial(call, link, request))
+            return await call(link, request)
+        finally:
+            under_way.remove(number)
+
+    monkeypatch.setattr(Link, "call", delayed)
+    return under_way
+
+
+@pytest.mark.usefixtures("wide_window")
+async def test_an_upload_sends_a_window_of_chunks_which_may_arrive_in_any_order(store, monkeypatch):
+    async def tenth_comes_last(number, _):
+        sent.append(number)
+        if number == 10:
+            await until_async(lambda: len(sent) >= 18 and under_way == {10})
+            sent_meanwhile.extend(sent[11:])
+
+    sent = []
+    sent_meanwhile = []
+    under_way = delay_writes(monkeypatch, tenth_comes_last)
+
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+
+    assert sent_meanwhile == [*range(11, 18)]
+    assert await downloaded(store, reference) == MANY_CHUNKS
+
+
+@pytest.mark.usefixtures("wide_window")
+async def test_an_upload_goes_on_one_by_one_if_its_writes_delay_each_other(store, monkeypatch):
+    async def fail_unless_alone(number, _):
+        await asyncio.sleep(0)
+        if len(under_way) > 1:
+            failed.append(number)
+            raise StoreUnavailableError("no answer")
+
+    failed = []
+    under_way = delay_writes(monkeypatch, fail_unless_alone)
+
+    reference = await store.write_blob(yielded(MANY_CHUNKS))
+
+    assert await downloaded(store, reference) == MANY_CHUNKS
+    assert 0 < len(failed) <= 8
+
+
+@pytest.mark.usefixtures("wide_window")
+@pytest.mark.parametrize("end", ["cancelled", "full"])
+async def test_chunks_that_arrive_after_the_deletion_are_not_stored(store, monkeypatch, end):
+    async def hang_from_tenth(number, send):
+        if number >= 10:
+            late_writes.append(send)
+            await until_async(lambda: number == 10 and is_full)
+            raise StoreFullError("no room")
+
+    monkeypatch.setattr("dengine_sm_etcd._blobs._STOP_S", 3600)
+    late_writes = []
+    is_full = False
+    under_way = delay_writes(monkeypatch, hang_from_tenth)
+    upload = asyncio.ensure_future(store.write_blob(yielded(MANY_CHUNKS)))
+    await until_async(lambda: len(late_writes) == 8)
+
+    is_full = end == "full"
+    if not is_full:
+        upload.cancel()
+    with pytest.raises(StoreFullError if is_full else asyncio.CancelledError):
+        await upload
+    for send in late_writes:
+        await send()
+
+    assert (await stored_chunks(store), under_way) == (0, set())
+
+
+async def test_a_claim_that_a_restore_has_brought_back_is_no_chunk(store, monkeypatch):
+    async def restore_once(number, _):
+        if number == 1 and not restored:
+            found = await store._range(store._root + b"blobs/", store._root + b"blobs0")
+            restored.append(await store._set(found.kvs[0].key, b""))
+            raise StoreUnavailableError("no answer")
+
+    restored = []
+    delay_writes(monkeypatch, restore_once)
+
+    assert await downloaded(store, await store.write_blob(yielded(CHUNKS))) == CHUNKS
+
+
 async def test_a_chunk_that_times_out_ends_the_upload_for_good(member, monkeypatch):
     async with member.opened(prefix="/timeout/", timeout_s=0.2) as store:
         lose(monkeypatch, is_for_chunk)
@@ -233,7 +339,7 @@ async def test_an_upload_begins_again_if_an_outage_has_taken_chunks(store, monke
         await store._delete(store._root + b"blobs/", store._root + b"blobs0")
         yield b"second"
 
-    with pytest.raises(StoreUnavailableError, match="1 chunks have vanished"):
+    with pytest.raises(StoreUnavailableError, match="2 chunks have vanished"):
         await store.write_blob(restored())
 
 

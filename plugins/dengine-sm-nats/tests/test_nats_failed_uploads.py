@@ -10,6 +10,7 @@ from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
 from nats_machinery import jetstream
 
+from dengine_sm.log import _upload_window
 from dengine_sm.log.store import StoreFullError
 
 CHUNK = bytes(10_000)
@@ -80,6 +81,22 @@ async def test_an_upload_that_did_not_fit_leaves_room_for_a_smaller_one(server, 
     after = await other.write_blob(chunks(2))
 
     assert await read(one, before) == await read(one, after) == [CHUNK] * 2
+
+
+async def test_a_window_of_chunks_is_one_message_within_max_payload(stores, monkeypatch):
+    async def thirds():
+        for part in parts:
+            yield part
+
+    monkeypatch.setattr(_upload_window, "_SLOWDOWN", 1e9)
+    store = stores[0]
+    size_bytes = store.max_record_bytes // 3
+    parts = [bytes([number]) * size_bytes for number in range(10)]
+
+    messages = await read(store, await store.write_blob(thirds()))
+
+    assert b"".join(messages) == b"".join(parts)
+    assert [len(message) // size_bytes for message in messages] == [1, 2, 3, 3, 1]
 
 
 async def test_a_cancelled_upload_is_deleted_before_the_next(server, stores):

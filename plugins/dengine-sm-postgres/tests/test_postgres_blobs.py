@@ -11,6 +11,7 @@ from dengine_sm_postgres._primary import Primary
 from postgres_machinery import opened
 
 from dengine_sm import CommitLogError
+from dengine_sm.log import _upload_window
 from dengine_sm.log.store import StoreFullError, StoreUnavailableError
 
 CHUNKS = [b"one", b"two", b"three", b"four", b"five"]
@@ -42,6 +43,28 @@ def count_rows(database):
     return int(database.primary.sql(f"SELECT count(*) FROM {database.schema}.blobs"))
 
 
+@pytest.fixture
+def wide_window(monkeypatch):
+    monkeypatch.setattr(_upload_window, "_FIRST_BYTES", 1)
+    monkeypatch.setattr(_upload_window, "_SLOWDOWN", 1e9)
+
+
+@pytest.mark.usefixtures("wide_window")
+async def test_one_statement_stores_a_window_of_chunks(store, monkeypatch):
+    fetch = Primary.fetch
+    windows = []
+
+    async def note(primary, sql, *arguments):
+        windows.append([argument for argument in arguments if argument in CHUNKS])
+        return await fetch(primary, sql, *arguments)
+
+    monkeypatch.setattr(Primary, "fetch", note)
+
+    assert await read(store, await store.write_blob(chunks())) == CHUNKS
+    assert [len(window) for window in windows if window] == [1, 2, 2]
+
+
+@pytest.mark.usefixtures("wide_window")
 async def test_transfers_go_on_if_every_other_answer_is_lost(store, monkeypatch):
     fetch = Primary.fetch
     is_lost = itertools.cycle([True, False])

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from dengine_sm._bundled.logs import UploadWindow
 from dengine_sm.errors import DEngineError
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import StoreUnavailableError
@@ -73,10 +74,14 @@ class Blobs:
             raise
 
     async def _fill(self, claim: _Claim, first_server: str, chunks: AsyncIterator[bytes]) -> int:
+        # One statement takes a window of chunks, so the other connections stay free for commands.
+        window = UploadWindow()
         count = 0
-        async for chunk in chunks:
-            await self._upload_step(_INSERT, *claim, count, chunk)
-            count += 1
+        async with aclosing(window.batches(chunks)) as batches:
+            async for batch in batches:
+                with window.sending(sum(map(len, batch))):
+                    await self._upload_step(_insert_of(len(batch)), *claim, count, *batch)
+                count += len(batch)
 
         # Missing chunks are an error only if the server has changed. On the same server, only the
         # trim after a newer snapshot removes chunks, and the log then does not publish this one.
@@ -108,6 +113,12 @@ class Blobs:
             pass
 
 
+def _insert_of(count: int) -> str:
+    """Return the statement that inserts `count` chunks, which are its arguments from $4 on."""
+    rows = (f"({step}, ${4 + step}::bytea)" for step in range(count))
+    return _INSERT.replace("{chunks}", ", ".join(rows))
+
+
 _SKIP_USED_IDS = """SELECT count(nextval('{s}.blob_ids')) FROM generate_series(
     CASE WHEN has_sequence_privilege('{s}.blob_ids', 'USAGE')
         THEN coalesce(pg_sequence_last_value('{s}.blob_ids'), 0) + 1 END,
@@ -122,7 +133,8 @@ sequence back in a race.
 """
 _CLAIM = """INSERT INTO {s}.blobs SELECT nextval('{s}.blob_ids'), $1, '' WHERE {ok}
     RETURNING id, extract(epoch FROM pg_postmaster_start_time())::text"""
-_INSERT = """INSERT INTO {s}.blobs SELECT id, $3, $4 FROM {s}.blobs
+_INSERT = """INSERT INTO {s}.blobs SELECT id, $3::int + step, chunk
+    FROM {s}.blobs, (VALUES {chunks}) AS chunks (step, chunk)
     WHERE id = $1 AND number = $2 AND {ok} ON CONFLICT DO NOTHING"""
 _COUNT = """SELECT count(*), extract(epoch FROM pg_postmaster_start_time())::text, {s}.confirm()
     FROM {s}.blobs WHERE id = $1 AND number >= 0 AND {ok}
