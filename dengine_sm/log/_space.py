@@ -4,7 +4,7 @@ History is usually deleted after a new snapshot. A full store has no room for a 
 not even accept a lower retention or a shorter manifest. So this module deletes first, and needs no
 write. It keeps the retained history, the two newest published snapshots, and the log after the
 older of the two. Only a log without a retention gives up more, if its records have reached
-`max_bytes`; see `StoreFullError.is_of_records`.
+`max_bytes`; see `StoreFullError.is_of_records`. What is kept only for a hold is always deleted.
 
 A *retention* is the limit on the age and the size of the history.
 """
@@ -25,6 +25,7 @@ from dengine_sm._base.signatures import offered
 from dengine_sm.config import HistorySection
 from dengine_sm.errors import DEngineError
 from dengine_sm.log._follower import Follower
+from dengine_sm.log._holds import Holds
 from dengine_sm.log._records import Retention, retention_in
 from dengine_sm.log._retention import LEAST, published_count
 from dengine_sm.log._snapshot_manifest import Published
@@ -49,6 +50,11 @@ new records have taken this share of the store's size limit.
 _ANSWER_S = 5.0
 _REPEAT_S = 3600.0
 _EMPTY_READS = 3
+_HELD_SNAPSHOTS = 8
+_HELD_BYTES = 1 << 30
+"""In a store without a known limit, a hold keeps `_HELD_SNAPSHOTS` snapshots with their records, or
+as many as fit into this size.
+"""
 
 logger = logging.getLogger("dengine_sm.log")
 
@@ -69,9 +75,10 @@ class Wanted(NamedTuple):
 class StoreSpace:
     """Watches how full a shared log's store is, and deletes history to make room."""
 
-    def __init__(self, client: StoreClient, follower: Follower) -> None:
+    def __init__(self, client: StoreClient, follower: Follower, holds: Holds) -> None:
         self._client = client
         self._follower = follower
+        self._holds = holds
         self.wanted: Callable[[HistorySection], Wanted] = Wanted
         """A callback that decides how much history to keep when the store is full. Its argument is
         the retention that is recorded in the log. The node replaces this default by its own
@@ -142,6 +149,36 @@ class StoreSpace:
             published[0].position.index if published else 0
         )
         return max(0, _USABLE_RATIO * space.limit_bytes - needed_bytes) if space else math.inf
+
+    async def count_held(self, published: list[Published]) -> int:
+        """Return how many of the newest snapshots stay for holds; see `_holds.py`.
+
+        A hold counts only if the store has room for all that it asks for.
+        """
+        counts = [count for count in self._holds.wanted_counts(published) if count > LEAST]
+        if not counts:
+            return 0
+
+        most_count = await self._most_held()
+        return max((count for count in counts if count <= most_count), default=0)
+
+    async def _most_held(self) -> float:
+        """Return for how many snapshots of a hold, with their records, the store has room."""
+        store = self._client.store
+        space = await measure(store) or self.measured
+        wanted = self.wanted(HistorySection())
+        if wanted.is_purge:
+            return 0
+
+        if space is None:
+            step_bytes = wanted.snapshot_bytes + max(wanted.snapshot_bytes, wanted.min_log_bytes, 1)
+            room_bytes = max(_HELD_SNAPSHOTS * step_bytes, _HELD_BYTES)
+            return min(room_bytes, store.max_bytes) / step_bytes
+
+        # The next upload has to fit too, with as many bytes of records before it.
+        next_ratio = (space.used_bytes + 2 * wanted.snapshot_bytes) / space.limit_bytes
+        has_room = _ratio(space) < _WARNING_RATIO and next_ratio < _USABLE_RATIO
+        return math.inf if has_room else 0
 
     async def watch(self) -> None:
         """Measure the store periodically, and delete history if the store is nearly full.
