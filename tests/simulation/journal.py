@@ -10,9 +10,6 @@ from simulation.workload import Workload, in_session
 from simulation.world import current, dice
 
 from dengine_sm import Rejected, SimpleStateMachine
-from dengine_sm.log._records import Activity
-from dengine_sm.node._internal import core_of
-from dengine_sm.node._snapshots import turns
 from dengine_sm.node._versions.refusals import OutvotedError
 
 _CLEARING_MS = 3000
@@ -208,18 +205,8 @@ class Journal(Workload):
 
         lines = await _lines_on(services[0].host)
         services[1].end()
-        await _wait_for_turns_of_dead_hosts(services[0])
         await services[1].host.start()
         Promise.SAME_STATE.check(await _lines_on(services[1].host) == lines, "after the vote")
-
-
-async def _wait_for_turns_of_dead_hosts(service):
-    """Wait until the winners may publish, if a host has ended during its turn to save."""
-    log = core_of(service.node).log
-    # Each dead host counts for `_SILENCE_S`, which a distant store stretches.
-    async with asyncio.timeout(4 * turns._SILENCE_S):
-        while log.duties()[log.node_name].activity == Activity.SAVES:
-            await asyncio.sleep(1)
 
 
 class Upgrade(Journal):

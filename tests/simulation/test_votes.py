@@ -116,6 +116,23 @@ async def test_a_tie_waits_for_a_host_whose_save_stops_its_heartbeats(cluster):
 
 
 @scenario
+async def test_a_host_that_is_outvoted_during_its_turn_to_save_gives_it_up(cluster):
+    async def take_turn(node):
+        turns = node._core.snapshotter.turns
+        async with turns.turn(turns.log):
+            pass
+
+    first, _, wrong = await join(cluster, Right, Right, Edited)
+    saving = Duty(Edited.snapshot_format, Activity.SAVES)
+    await wrong.call(lambda node: node._core.snapshotter.turns.log.tell_duty(saving))
+
+    await add_line(first)
+    await failure_of(wrong, 10)
+
+    await asyncio.wait_for(first.call(take_turn), 5)
+
+
+@scenario
 async def test_a_tie_stops_the_hosts_after_a_minute(cluster):
     first, slow, wrong = await begin_a_tie(cluster)
 
