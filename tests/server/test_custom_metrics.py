@@ -123,6 +123,14 @@ async def test_a_server_and_the_command_line_show_the_gauges(machine, tmp_path):
     assert json.loads(as_json.stdout)["gauges"] == {"jobs_ready": 2}
 
 
+async def test_the_status_invents_no_digits_of_a_large_gauge(tmp_path, monkeypatch):
+    monkeypatch.setattr(Plain, "prometheus_metrics", lambda self: {"jobs_cost": 10**23})
+    async with node_of(Plain, tmp_path) as node, NodeServer(node) as server:
+        printed = await cli_async("status", "--target", server.address)
+
+    assert re.search(r"(?m)^gauges.jobs_cost +1e\+23$", printed.stdout)
+
+
 def test_every_worker_shows_the_gauges_and_all_commands(tmp_path):
     with connect(Subclass, tmp_path).serve() as primary, connect(Subclass, tmp_path) as other:
         primary.execute(b"a")
