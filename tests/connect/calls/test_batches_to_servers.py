@@ -2,19 +2,20 @@
 
 import socket
 import threading
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 
 import pytest
-from connect.calls.test_execute_many import Journal, counting
+from connect.calls.test_execute_many import BytesJournal, Journal, Writer, counting
 from connect.calls.test_execute_many import machine as machine
 from connect.calls.test_execute_many import new_writer as new_writer
 from connect.calls.test_execute_many import steady_sizes as steady_sizes
 from connect.variants import connecting as connecting
 from support.polling import until
 from support.ports import free_port
+from support.urls import url as url
 
-from dengine_sm import NodeConfig, Rejected, connect
-from dengine_sm.config import NodeSection, ServerSection
+from dengine_sm import BatchError, NodeConfig, Rejected, connect
+from dengine_sm.config import LogSection, NodeSection, ServerSection
 
 pytestmark = pytest.mark.usefixtures("steady_sizes")
 only_blocking = pytest.mark.parametrize("connecting", [connect])
@@ -135,3 +136,78 @@ def test_a_batch_goes_on_in_new_sessions_if_the_node_has_lost_them(service, new_
 
     assert client.note(range(40, 100)) == counting(100)[40:]
     assert service.read() == [*range(100)]
+
+
+class First(BytesJournal):
+    snapshot_format = "journal/1"
+
+
+class Lenient(BytesJournal):
+    snapshot_format = "journal/2"
+    readable_formats = ("journal/1",)
+    same_commands_as = ("journal/1",)
+
+
+class Strict(BytesJournal):
+    snapshot_format = "journal/2"
+    readable_formats = ("journal/1",)
+
+
+@pytest.fixture
+def hosts(url, tmp_path):
+    """Yield a client of two addresses, and a function that serves a version at the next of them."""
+
+    def connected(machine, where):
+        writer = Writer(connect(machine, where), is_typed=False)
+        stack.callback(writer.close)
+        return writer
+
+    def serve(machine):
+        config = NodeConfig(
+            node=NodeSection(data_dir=tmp_path / machine.__name__, name=machine.__name__),
+            log=LogSection(url=url),
+            server=ServerSection(listen=addresses.pop(0)),
+        )
+        return connected(machine, config).serve()
+
+    addresses = [f"127.0.0.1:{free_port()}" for _ in range(2)]
+    with ExitStack() as stack:
+        yield connected(First, ",".join(addresses)), serve
+
+
+@pytest.mark.slow
+def test_a_batch_outlasts_a_switch(hosts):
+    def numbers():
+        yield from range(300)
+        old.close()
+        successors.append(serve(Lenient))  # a host that starts alone switches at once
+        yield from range(300, 600)
+
+    client, serve = hosts
+    old, successors = serve(First), []
+
+    assert client.note(numbers()) == counting(600)
+    assert successors[0].read() == [*range(600)]
+
+
+@pytest.mark.slow
+def test_a_handover_ends_a_batch_with_true_outcomes(hosts):
+    def numbers():
+        yield from range(300)
+        successors.append(serve(Strict))
+        yield from range(300, 600)
+
+    client, serve = hosts
+    serve(First)
+    successors = []
+
+    with pytest.raises(BatchError, match="journal/2") as raised:
+        client.note(numbers())
+
+    outcomes = raised.value.outcomes
+    answers = [int(outcome) for outcome in outcomes if isinstance(outcome, bytes)]
+    in_doubt = [outcome for outcome in outcomes if not getattr(outcome, "outcome_known", True)]
+    ran = successors[0].read()
+    assert answers == counting(len(answers))
+    assert ran == [*range(len(ran))]
+    assert 0 < len(answers) <= len(ran) <= min(300, len(answers) + len(in_doubt))
