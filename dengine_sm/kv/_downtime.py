@@ -93,10 +93,30 @@ def is_note(lease: int, ttl_ms: int) -> bool:
     return may_be_note(lease) and ttl_ms >> 48 == NOTE_TTL_MS >> 48
 
 
-class Notes:
-    """The notes of one state, from its rows between `FIRST_NOTE` and `AFTER_NOTES`."""
+class NewNote(NamedTuple):
+    """A downtime that is measured, and has yet to be noted in the log."""
 
-    def __init__(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
+    last: int
+    """The number of the last private lease before the downtime."""
+    downtime_ms: int
+
+    def commands(self, elapsed_ms: int) -> list[bytes]:
+        """Return the commands that note the downtime, if they are proposed at this elapsed time.
+
+        They may be repeated, also by another node that has started from the same state.
+        """
+        lease = _FIRST_ID + self.last
+        ttl_ms = NOTE_TTL_MS + min(elapsed_ms + self.downtime_ms, (1 << 48) - 1)
+        return [encode_command(RevokeLease(lease)), encode_command(GrantLease(ttl_ms, lease))]
+
+
+class Notes:
+    """The notes of one state, from its rows between `FIRST_NOTE` and `AFTER_NOTES`.
+
+    `new` counts as if it were among them.
+    """
+
+    def __init__(self, rows: Iterable[tuple[bytes, bytes]], new: NewNote | None = None) -> None:
         self.first = 0
         """The number of the first private lease that counts downtime; 0 if none does."""
         self.downtimes_ms: dict[int, int] = {}
@@ -115,13 +135,18 @@ class Notes:
                 granted_ms = deadline_ms - ttl_ms
                 self.downtimes_ms[lease - _FIRST_ID] = max(0, noted - granted_ms)
 
+        if new is not None:
+            self.downtimes_ms = dict(
+                sorted({**self.downtimes_ms, new.last: new.downtime_ms}.items())
+            )
+
         self._lasts = [*self.downtimes_ms]
         self._sums_ms = [*accumulate(reversed(self.downtimes_ms.values()), initial=0)][::-1]
 
     @classmethod
-    def read(cls, rows: Rows) -> Notes:
+    def read(cls, rows: Rows, new: NewNote | None = None) -> Notes:
         """Find the notes of a state."""
-        return cls(rows.scan(FIRST_NOTE, AFTER_NOTES))
+        return cls(rows.scan(FIRST_NOTE, AFTER_NOTES), new)
 
     def counts(self, lease: int) -> bool:
         """Tell whether downtime counts for a lease; the caller has to leave sessions out."""
@@ -144,12 +169,10 @@ class Downtime:
     def __init__(self, view: Callable[[], AbstractContextManager[tuple[Rows, State]]]) -> None:
         self._view = view
 
-    def note(self, measure: Callable[[int, int], int]) -> Callable[[int], list[bytes]] | None:
+    def note(self, measure: Callable[[int, int], int]) -> NewNote | None:
         """Prepare the note of the downtime since the last entry; None if no key needs one.
 
-        `measure` gets the wall-clock and elapsed time of that entry, and returns the downtime. The
-        result makes the commands from the elapsed time at which they are proposed. They may be
-        repeated, also by another node that has started from the same state.
+        `measure` gets the wall-clock and elapsed time of that entry, and returns the downtime.
         """
         with self._view() as (rows, state):
             notes = Notes.read(rows)
@@ -165,14 +188,7 @@ class Downtime:
                 return None
 
         # If no key was put since the last downtime, the new note replaces that one's.
-        downtime_ms += notes.downtimes_ms.get(last, 0)
-        lease = _FIRST_ID + last
-
-        def commands(elapsed_ms: int) -> list[bytes]:
-            ttl_ms = NOTE_TTL_MS + min(elapsed_ms + downtime_ms, (1 << 48) - 1)
-            return [encode_command(RevokeLease(lease)), encode_command(GrantLease(ttl_ms, lease))]
-
-        return commands
+        return NewNote(last, downtime_ms + notes.downtimes_ms.get(last, 0))
 
     def due_until(self, until_ms: int, limit: int | None = None) -> list[tuple[int, int]] | None:
         """List the private leases that a downtime makes due by an elapsed time, the earliest first.
@@ -211,8 +227,10 @@ class Downtime:
 
         return commands
 
-    def deletes_in(self, ranges: Iterable[Bounds]) -> tuple[list[bytes], list[Bounds]]:
-        """Examine one page of the keys in some ranges.
+    def deletes_in(
+        self, ranges: Iterable[Bounds], new: NewNote | None
+    ) -> tuple[list[bytes], list[Bounds]]:
+        """Examine one page of the keys in some ranges; `new` counts as if it were noted.
 
         Returns:
             The commands that delete the page's expired keys, and the ranges to examine after these
@@ -223,7 +241,7 @@ class Downtime:
         commands = []
         deleted = []
         with self._view() as (rows, state):
-            for examined in _examine_page(rows, _Expiry(rows, state), unexamined):
+            for examined in _examine_page(rows, _Expiry(rows, state, new), unexamined):
                 for has_expired, neighbours in groupby(examined, attrgetter("has_expired")):
                     if has_expired:
                         command, bounds = _delete_of([*neighbours])
@@ -232,10 +250,10 @@ class Downtime:
 
         return commands, [*deleted, *unexamined]
 
-    def count_unexpired(self) -> int:
+    def count_unexpired(self, new: NewNote | None) -> int:
         """Count the keys that have not expired, without waiting for the deletes of the others."""
         with self._view() as (rows, state):
-            expiry = _Expiry(rows, state)
+            expiry = _Expiry(rows, state, new)
             return sum(not expiry.has_passed(row) for _, row in rows.scan(USER, None))
 
     def ranges_of(self, commands: Iterable[bytes]) -> list[Bounds]:
@@ -273,9 +291,9 @@ def ranges_in(request: Command | Range | Compare) -> Iterator[Bounds]:
 class _Expiry:
     """Tells which keys of a state have expired, if the noted downtimes count."""
 
-    def __init__(self, rows: Rows, state: State) -> None:
+    def __init__(self, rows: Rows, state: State, new: NewNote | None) -> None:
         self._rows = rows
-        self._notes = Notes.read(rows)
+        self._notes = Notes.read(rows, new)
         self._elapsed_ms = state.elapsed_ms
 
     def has_passed(self, row: bytes) -> bool:

@@ -7,16 +7,19 @@ import pytest
 from support.nodes import ENGINES, node_on
 from support.polling import until_async
 
-from dengine_sm import CommitLogError, ManualClock, ReadConsistency
+from dengine_sm import CommitLogError, ManualClock, NodeBuilder, NodeConfig, ReadConsistency
 from dengine_sm._rpc import Channel
 from dengine_sm._rpc.etcd import pb
 from dengine_sm.client import Client
+from dengine_sm.config import NodeSection
 from dengine_sm.kv import (
     Compare,
     CompareAndSwap,
     Delete,
     GrantLease,
     InSession,
+    KeyValueStateMachine,
+    MemoryEngine,
     OpenSession,
     Put,
     Range,
@@ -160,9 +163,9 @@ async def test_puts_keep_their_order_and_follow_the_delete_in_a_watch(node, time
 async def test_a_put_of_another_host_into_a_deleted_range_stays(node, monkeypatch):
     deletes_in = _downtime.Downtime.deletes_in
 
-    def after_a_put(self, ranges):
+    def after_a_put(self, *arguments):
         monkeypatch.setattr(_downtime.Downtime, "deletes_in", deletes_in)
-        deletes, rest = deletes_in(self, ranges)
+        deletes, rest = deletes_in(self, *arguments)
         return [encode_command(Put(b"dd", b"new")), *deletes], rest
 
     monkeypatch.setattr(_downtime.Downtime, "deletes_in", after_a_put)
@@ -182,6 +185,46 @@ async def test_a_call_that_needs_a_refused_delete_fails(node, monkeypatch):
                 await call
 
     assert await node.read(b"a") is None
+
+
+@pytest.mark.parametrize("has_room_again", [False, True])
+async def test_a_start_on_a_full_log_serves_no_expired_key(tmp_path, monkeypatch, has_room_again):
+    async def refuse(self, batch):
+        batch.fail(CommitLogError("the disk is full"))
+
+    clock = ManualClock()
+    async with node_on(tmp_path, clock=clock) as node:
+        await send(node, Put(b"a", b"old", 10_000))
+        await send(node, Put(b"long", b"live", 100_000))
+    clock.advance(60)
+    monkeypatch.setattr(FileLog, "append", refuse)
+
+    async with node_on(tmp_path, clock=clock) as node:
+        assert await node.read(b"long") == b"live"
+        assert await node.count() == 1
+        if has_room_again:
+            monkeypatch.undo()
+            assert (await send(node, CompareAndSwap(b"a", None, b"new"))).succeeded
+        else:
+            with pytest.raises(CommitLogError, match="expired during a downtime"):
+                await node.read(b"a")
+
+
+async def test_a_subclass_has_no_backlog_since_it_may_read_any_key(tmp_path):
+    class Store(KeyValueStateMachine):
+        def __init__(self, directory):
+            super().__init__(directory, MemoryEngine(directory))
+
+    clock = ManualClock()
+    config = NodeConfig(NodeSection(data_dir=tmp_path))
+    node = NodeBuilder(config).state_machine(Store).clock(clock).build()
+    async with node:
+        puts = [Put(b"%d" % number, b"", 10_000) for number in range(300)]
+        await node.propose_many([*map(encode_command, puts)])
+    clock.advance(60)
+
+    async with node:
+        assert stored_count(node) == 0
 
 
 async def test_a_snapshot_lists_no_expired_key(node):
