@@ -205,7 +205,7 @@ class Servers:
     async def call(
         self,
         path: str,
-        request: Message,
+        request: Message | bytes,
         response_type: type[Response],
         *,
         writes: bool = True,
@@ -224,7 +224,7 @@ class Servers:
 
         Args:
             path: the method's path.
-            request: the method's argument.
+            request: the method's argument, which may be encoded already.
             response_type: the message class of the answer.
             writes: whether it matters if the call is carried out twice.
             in_session: whether the caller repeats a write whose outcome is not known.
@@ -234,7 +234,7 @@ class Servers:
             ClientError: the last server's error.
         """
         self.check_loop()
-        data = request.SerializeToString()
+        data = request if isinstance(request, bytes) else request.SerializeToString()
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + (self.timeout_s if timeout_s is None else timeout_s)
 

@@ -224,6 +224,8 @@ async def _apply_to_keys(
         request.commands[position] = encode_command(moved)
 
     response = await awaited(run())
+    if _OPEN_SESSION not in commands:
+        return response  # it may be encoded already
 
     opened_ids = [
         int.from_bytes(result.value, "big")

@@ -81,6 +81,20 @@ async def test_a_key_value_session_without_a_login_stays_usable_but_gets_no_owne
         assert await node.read(b"a") == b"first"
 
 
+async def test_a_large_command_in_a_user_s_session_gets_its_large_answer(tmp_path):
+    value = bytes(range(256)) * 500
+    put_and_read = Transaction(success=(Put(b"a", value), Range(b"a")))
+
+    async with key_value_node(tmp_path) as node, clients_of(node) as clients:
+        await change_users(node.propose, with_users)
+        session = await clients["ann"].open_session()
+        result = await session.propose(put_and_read)
+
+        assert result.succeeded
+        assert result.index == node.last_applied.index
+        assert value in result.value
+
+
 class Counter(Machine):
     total: int = 0
 

@@ -11,6 +11,9 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 T = TypeVar("T")
 
+LARGE_VALUE_BYTES = 64 << 10
+"""A message with one larger value is encoded with `field_head`, to spare protobuf's copies."""
+
 _PART = 1000
 
 
