@@ -178,6 +178,27 @@ async def test_the_log_is_kept_during_a_slow_replay_of_entries_that_were_read_at
     assert (await node.query_bytes(b"total"), store_of(node).downloads) == (b"4", 1)
 
 
+async def test_a_long_replay_takes_no_snapshot_at_the_marks_that_it_has_forgotten(hosts):
+    class Noting(Sum):
+        def save(self, path):
+            saved.append(self.total)
+            super().save(path)
+
+    saved = []
+    await hosts.begin()
+    node, start = await hosts.join_slowly(new_node=partial(custom_node, machine=Noting))
+    for _ in range(12):
+        await hosts.writer.propose(b"add 1")
+        await core_of(hosts.writer).log.request_own_snapshot()
+    saved.clear()
+
+    store_of(node).may_download.set()
+    await start
+    await asyncio.sleep(1)
+
+    assert saved == []
+
+
 async def test_the_log_is_kept_for_a_running_host_that_rebuilds_its_state(hosts):
     await hosts.begin()
     node = hosts.add("new")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from simulation.cluster import scenario
-from simulation.journal import Lines
+from simulation.journal import Lines, UncomparedLines
 from simulation.keys import send
 
 from dengine_sm import CommitLogError
@@ -158,3 +158,42 @@ async def test_a_node_that_a_purge_has_overtaken_refuses_with_an_error_of_the_lo
         for work in propose_in_session, lambda node: node.take_snapshot():
             with pytest.raises(CommitLogError, match="this node has to catch up"):
                 await lagging.call(work)
+
+
+@pytest.mark.slow
+@scenario
+async def test_a_load_that_stops_the_heartbeats_for_minutes_succeeds_the_second_time(cluster):
+    async def pause_during_snapshots():
+        with slow.paused():  # as in a `load` that holds the GIL
+            await asyncio.sleep(90)
+            for _ in range(4):
+                await take_snapshot()
+
+    async def take_snapshot():
+        await writer.call(lambda node: node.propose(b"1"))
+        await writer.call(lambda node: node.take_snapshot())
+
+    async def read_blob(reference):
+        downloads.append(reference)
+        async for chunk in real_read_blob(reference):
+            yield chunk
+        await asyncio.sleep(0.5)
+
+    writer, slow = await cluster.start(UncomparedLines, 2)
+    slow.kill()
+    slow.wipe()
+    await take_snapshot()
+    downloads = []
+    real_read_blob = slow.store.read_blob
+    slow.store.read_blob = read_blob
+
+    starting = asyncio.create_task(slow.start())
+    for count in 1, 2:
+        async with asyncio.timeout(10):
+            while len(downloads) < count:
+                await asyncio.sleep(0.05)
+        await asyncio.sleep(0.3)
+        await pause_during_snapshots()
+    await starting
+
+    assert len(downloads) == 2
