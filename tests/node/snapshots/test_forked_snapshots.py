@@ -152,6 +152,29 @@ async def test_a_new_host_loads_what_a_child_has_saved(tmp_path, gate):
             assert saved_in(tmp_path / "b") == [b"5"]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_an_old_host_serves_while_it_saves_for_a_handover(tmp_path, gate, caplog, is_killed):
+    class Upgraded(Counter):
+        snapshot_format = "counter/2"
+        readable_formats = ("counter/1",)
+
+    new = host_of(Upgraded, tmp_path, "b")
+    async with host_of(Counter, tmp_path) as old:
+        await old.propose_many(FIVE)
+        starting = await held_at(gate, new.start())
+        await old.propose_many(FIVE)
+        if is_killed:
+            os.kill(gate.child(), signal.SIGKILL)
+        gate.open()
+
+        await starting
+        assert await new.query_bytes(b"") == b"10"
+        await new.stop()
+
+    assert (BY_ITSELF in caplog.text) == is_killed
+
+
 async def test_a_child_that_waits_for_another_threads_lock_is_replaced(
     tmp_path, monkeypatch, caplog
 ):
