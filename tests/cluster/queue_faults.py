@@ -71,11 +71,19 @@ class AnyNode:
         self._seen = seen
         self._rng = rng
         self._loop = asyncio.get_running_loop()
+        self._is_closed = False
         self._command = None
         self.sent_s = 0.0
         """When the first attempt of the latest command began."""
 
+    def close(self):
+        """End the client's retries, which would open the connections again and delay the exit."""
+        self._is_closed = True
+
     def execute(self, command):
+        if self._is_closed:
+            raise ClientError("the run is over", code="CLOSED")
+
         if command != self._command:
             self._command = command
             self.sent_s = time.monotonic()
@@ -257,7 +265,8 @@ async def run(cluster, wrong, figures):
         ]
 
         def new_connection(number):
-            return AnyNode(of_each_version[number % 2], seen, cluster.new_rng())
+            connection = AnyNode(of_each_version[number % 2], seen, cluster.new_rng())
+            return stack.enter_context(closing(connection))
 
         await stack.enter_async_context(cluster.running())
         cluster.add_helper(upgrade.follow_early_switch())
