@@ -21,13 +21,14 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.custom_machine import KEYS, VALUE, Store
-from benchmarks.measure import ROUNDS, compare, in_turns, process, report, spread
+from benchmarks.measure import compare, in_turns, process, report, spread
 from dengine_sm import Machine, NodeConfig, command, connect
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection
 
 _SINGLE_CALLS = 500
 _CLIENT_BATCH = 100
+_SERVER_ROUNDS = 3
 _SLOW_CALLERS = 3
 _SLOW_CALLS = 45
 
@@ -120,11 +121,11 @@ def _to_a_server(root: Path, machine: Any) -> None:
 
     data = root / f"served {machine.__name__}"
     with process(root / "cache", _serve, machine, data, address):
-        for count in 5_000, 50_000:
+        for count in 2_000, 20_000:
             programs = [
                 partial(cpu_s, machine, address, count) for cpu_s in (_many_cpu_s, _client_cpu_s)
             ]
-            many_s, client_s = in_turns(programs, ROUNDS)
+            many_s, client_s = in_turns(programs, _SERVER_ROUNDS)
             ratios = [ours / other for ours, other in zip(many_s, client_s, strict=True)]
             cells = {
                 "CPU time of a command": f"{statistics.median(many_s) / count * 1e6:.1f} µs",
