@@ -23,6 +23,7 @@ from dengine_sm._rpc._frames import (
     ErrorCode,
     FrameError,
 )
+from dengine_sm._rpc._heap import keep_freed_memory
 from dengine_sm._rpc._limits import Limits, Memory, Total
 from dengine_sm._rpc._stream import Stream
 
@@ -491,6 +492,9 @@ class Connection(asyncio.Protocol, Generic[H]):
             stream.credit -= size
             self.write(FRAME_HEAD.pack(size << 8, 0, stream.id) + data)
             return
+
+        if size > LARGE_FRAME:
+            keep_freed_memory()
 
         stream.unsent = memoryview(bytes(stream.unsent) + data if stream.unsent else data)
         self._count_unsent(len(data))

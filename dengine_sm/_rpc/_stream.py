@@ -9,7 +9,8 @@ from collections import deque
 from collections.abc import AsyncIterator
 from typing import Protocol
 
-from dengine_sm._rpc._frames import WINDOW, FrameError
+from dengine_sm._rpc._frames import LARGE_FRAME, WINDOW, FrameError
+from dengine_sm._rpc._heap import keep_freed_memory
 from dengine_sm._rpc._limits import Limits, Memory
 from dengine_sm._rpc._messages import PREFIX, RpcError, Status
 
@@ -200,6 +201,9 @@ class Stream:
             return True
         if not self.connection.memory.hold(size, share=2):
             return False
+        if size > LARGE_FRAME:
+            keep_freed_memory()
+
         self._held += size
         self._age_s = 0
         self.connection.widen(self, missing)
