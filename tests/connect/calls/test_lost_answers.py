@@ -13,6 +13,7 @@ from dengine_sm._connect.calls.command_socket import CommandClient
 from dengine_sm._rpc.api.node_pb2 import PurgeRequest, PurgeResponse
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.client._client import call_service
+from dengine_sm.client._servers import Servers
 from dengine_sm.errors import ProposalOutcomeUnknown
 
 PAY = """@command
@@ -41,12 +42,12 @@ class Network:
     def lose_on_grpc(self, meanwhile):
         async def call(*args, **options):
             self.monkeypatch.undo()
-            await Client._call(*args, **options)
+            await Servers.call(*args, **options)
             self.lost += 1
             await asyncio.to_thread(meanwhile)
             raise ClientError("the node has stopped", code="UNAVAILABLE", outcome_known=False)
 
-        self.monkeypatch.setattr(Client, "_call", call)
+        self.monkeypatch.setattr(Servers, "call", call)
 
 
 @pytest.fixture
