@@ -273,17 +273,19 @@ async def test_chunks_that_arrive_after_the_deletion_are_not_stored(store, monke
     assert (await stored_chunks(store), under_way) == (0, set())
 
 
-async def test_a_claim_that_a_restore_has_brought_back_is_no_chunk(store, monkeypatch):
-    async def restore_once(number, _):
-        if number == 1 and not restored:
-            found = await store._range(store._root + b"blobs/", store._root + b"blobs0")
-            restored.append(await store._set(found.kvs[0].key, b""))
-            raise StoreUnavailableError("no answer")
+async def test_a_download_from_a_member_that_lags_gets_the_same_chunks(store, monkeypatch):
+    async def lagging(link, request):
+        if b"@blobs/" in getattr(request, "key", b"") and not has_lagged:
+            has_lagged.append(True)
+            request.revision = (await call(link, request)).kvs[0].create_revision
+        return await call(link, request)
 
-    restored = []
-    delay_writes(monkeypatch, restore_once)
+    call = Link.call
+    has_lagged = []
+    reference = await store.write_blob(yielded(CHUNKS))
+    monkeypatch.setattr(Link, "call", lagging)
 
-    assert await downloaded(store, await store.write_blob(yielded(CHUNKS))) == CHUNKS
+    assert await downloaded(store, reference) == CHUNKS
 
 
 async def test_a_chunk_that_times_out_ends_the_upload_for_good(member, monkeypatch):
