@@ -6,6 +6,7 @@ import ctypes
 import errno
 import os
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -162,6 +163,30 @@ def signal_at_parent_death(number: int) -> Callable[[], object]:
     function does nothing.
     """
     return _prctl(_PR_SET_PDEATHSIG, number)
+
+
+def be_killed_first() -> None:
+    """Have the kernel kill this process before any other if memory runs out (Linux only)."""
+    with suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+
+
+def cpu_s_of(pid: int) -> float:
+    """Return the CPU time that a process has used; 0 if it is gone (Linux only)."""
+    clock = ~pid << 3 | 2  # what `clock_getcpuclockid` gives; Python lacks that function
+    try:
+        return time.clock_gettime(clock)
+    except OSError:
+        return 0.0
+
+
+def waits_for_disk(pid: int) -> bool:
+    """Tell whether a process is in an uninterruptible sleep (Linux only)."""
+    try:
+        stat = Path(f"/proc/{pid}/stat").read_bytes()
+    except OSError:
+        return False
+    return stat.rpartition(b")")[2].startswith(b" D")
 
 
 def adopt_orphans() -> None:
