@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from connect.calls.test_batches_through_kills import BATCH, SOURCES
+from connect.calls.endless_batches import BATCH, SOURCES
 from releases.processes import LAST_RELEASE, unpacked
 from support.polling import until
 from support.ports import free_port

@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 
 import pytest
-from server.test_session_owners import WRITE, Tally, clients_of, with_users
+from server.logins import WRITE, Tally, clients_of, with_users
 
 from dengine_sm import ClientError, NodeBuilder, NodeConfig
 from dengine_sm._connect.calls.grpc_calls import GrpcCalls

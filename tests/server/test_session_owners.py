@@ -1,42 +1,18 @@
 """A user can neither read, use nor close a session that another user has opened."""
 
-from contextlib import asynccontextmanager
-
 import pytest
+from server.logins import WRITE, Tally, clients_of, with_users
 from support.applications import node_of
 
 from dengine_sm import ClientError, Machine, NodeBuilder, NodeConfig, command
 from dengine_sm._base.codec import encode
 from dengine_sm.application import result_of
-from dengine_sm.client import Client
-from dengine_sm.config import NodeSection, ServerSection
+from dengine_sm.config import NodeSection
 from dengine_sm.kv import InSession, Put, Range, Transaction, encode_command
-from dengine_sm.kv._users import User, Users, change_users, hash_token
+from dengine_sm.kv._users import Users, change_users
 from dengine_sm.log._envelopes import SESSION_UNKNOWN, Envelope
-from dengine_sm.server import Access, NodeServer
 
-ROOT_TOKEN = "of the settings, and long enough"
-ROLES = "write:a", "read:a", "call:count"
 READ = Transaction(success=(Range(b"a"),))
-WRITE = Put(b"a", b"other")
-
-
-def with_users(users):
-    for name in "ann", "bob":
-        users = users.with_named_roles(ROLES).with_user(User(name, ROLES, "", (hash_token(name),)))
-    return users
-
-
-@asynccontextmanager
-async def clients_of(node):
-    """Yield the clients of root, ann and bob."""
-    async with (
-        NodeServer(node, access=Access(ServerSection(root_token=ROOT_TOKEN), node)) as server,
-        Client(server.address, token=ROOT_TOKEN) as root,
-        Client(server.address, token="ann") as ann,
-        Client(server.address, token="bob") as bob,
-    ):
-        yield {"root": root, "ann": ann, "bob": bob}
 
 
 def key_value_node(data):
@@ -120,28 +96,6 @@ async def test_a_session_of_a_machine_is_closed_to_other_users(tmp_path, owner):
         assert [result.value for result in refused] == [SESSION_UNKNOWN] * 2
         assert result_of(Counter.count, await session.settle()) == 1
         assert await session.execute(Counter.count) == 2
-
-
-class Tally:
-    """A custom machine that takes any bytes as a command."""
-
-    snapshot_format = "Tally/1"
-
-    def __init__(self):
-        self.total = 0
-
-    def apply(self, command):
-        self.total += 1
-        return b"%d" % self.total
-
-    def query(self, query):
-        return b""
-
-    def save(self, path):
-        path.write_text(str(self.total))
-
-    def load(self, path):
-        self.total = int(path.read_text())
 
 
 @pytest.mark.parametrize("owner", ["root", "ann"])

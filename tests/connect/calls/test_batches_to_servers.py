@@ -5,10 +5,10 @@ import threading
 from contextlib import ExitStack, closing, suppress
 
 import pytest
-from connect.calls.test_execute_many import BytesJournal, Journal, Writer, counting
-from connect.calls.test_execute_many import machine as machine
-from connect.calls.test_execute_many import new_writer as new_writer
-from connect.calls.test_execute_many import steady_sizes as steady_sizes
+from connect.calls.journals import BytesJournal, Journal, Writer, counting
+from connect.calls.journals import machine as machine
+from connect.calls.journals import new_writer as new_writer
+from connect.calls.journals import steady_sizes as steady_sizes
 from connect.variants import connecting as connecting
 from support.polling import until
 from support.ports import free_port
