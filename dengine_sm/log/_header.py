@@ -17,14 +17,21 @@ header has three fields:
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 import attrs
 
-from dengine_sm._base.format_names import is_built_in, is_older, newest_built_in, rename_advice
+from dengine_sm._base.format_names import (
+    check_readable,
+    is_built_in,
+    is_older,
+    newest_built_in,
+    rename_advice,
+)
 from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._base.signatures import offered
-from dengine_sm.errors import CommitLogError, ConfigError
+from dengine_sm.errors import CommitLogError, ConfigError, StorageFormatError
 from dengine_sm.log._records import Header, Origin, format_in, header_in
 from dengine_sm.log.store import LogStore, Place, Record, SupportsOwnLogHint, SupportsPlace
 
@@ -60,6 +67,14 @@ class MachineDescription:
         custom machine's format, the result is False.
         """
         return bool(newest_built_in(format)) and is_older(self.formats[0], format)
+
+    def refuses(self, format: str) -> bool:
+        """Tell whether the node will refuse a snapshot in `format`, such as a newer one."""
+        try:
+            check_readable(Path(), format, self.formats)
+        except StorageFormatError:
+            return True
+        return False
 
 
 class Found(NamedTuple):

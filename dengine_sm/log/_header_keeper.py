@@ -51,6 +51,7 @@ class HeaderKeeper:
         self._appender = appender
         self._follower = follower
         self.header: Header | None = None
+        self._machine: _header.MachineDescription | None = None
         self.seeded = BackupHeader()
         """What the snapshot of `seed` takes along from its old log."""
 
@@ -59,6 +60,7 @@ class HeaderKeeper:
 
         A node calls this while it opens the log. It also loads the list of published snapshots.
         """
+        self._machine = machine
         client = self._client
         store = self._client.store
         read = partial(client.read_retrying, may_be_long=True)
@@ -93,6 +95,10 @@ class HeaderKeeper:
                     # No newer snapshot explains the purge, so records are lost. `follow` reports
                     # it.
                     return
+
+    def is_refused(self, format: str) -> bool:
+        """Tell whether the node that has opened the log will refuse a snapshot in `format`."""
+        return self._machine is not None and self._machine.refuses(format)
 
     async def repeat(self, position: Position, format: str) -> None:
         """Append the header again, unless the log already has a header after `position`.
