@@ -289,6 +289,9 @@ class ClientError(DEngineError):
     `code` is the name of the gRPC status or of d-engine's error code; `outcome_known` is False
     when a write may or may not have happened.
 
+    The code `CLOSED` means that this process has ended the call, as by `close()`. It is not
+    `is_lasting`, because a connection opens again at its next call; so end a retry loop at it.
+
     An overloaded service sheds calls with the code `RESOURCE_EXHAUSTED`; they never run. The node
     first finishes the commands that it has accepted, which can take several times `timeout_s`. A
     server sheds gRPC calls that have a deadline, except those of etcd's API.
