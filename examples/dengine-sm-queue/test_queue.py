@@ -111,6 +111,19 @@ def test_a_full_memory_rejects_new_requests_and_answers_retries(queue, monkeypat
     assert send(queue, Enqueue, body="invoice") == 2
 
 
+def test_a_full_memory_lets_a_worker_acknowledge_its_job(queue, monkeypatch):
+    send(queue, Enqueue, body="mail")
+    send(queue, Claim, lease_ms=100)
+    monkeypatch.setattr(request_ids, "MAX_BYTES", 1)
+    ack = encode(Ack("done-17", job=1, attempt=1))
+
+    assert queue.apply(ack) == b"true"
+
+    assert queue.apply(ack) == b"true"
+    with pytest.raises(Rejected, match="too many recent requests"):
+        send(queue, Ack, job=1, attempt=1)
+
+
 def test_a_snapshot_keeps_jobs_leases_and_requests(queue, tmp_path):
     command = encode(Enqueue("order-17", body="mail"))
     queue.apply(command)

@@ -87,10 +87,8 @@ def test_a_busy_queue_is_retried_until_the_client_gives_up(connection, monkeypat
     monkeypatch.setattr(request_ids, "MAX_BYTES", 0)
     monkeypatch.setattr(client, "RETRY_S", 0.01)
 
-    with pytest.raises(TimeoutError) as raised:
+    with pytest.raises(TimeoutError, match=request_ids.BUSY):
         QueueClient(connection).enqueue("mail")
-
-    assert str(raised.value.__cause__) == request_ids.BUSY
 
 
 def test_a_wrong_argument_is_not_retried(connection):

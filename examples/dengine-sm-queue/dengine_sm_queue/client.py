@@ -14,7 +14,7 @@ from dengine_sm_queue.request_ids import BUSY
 T = TypeVar("T")
 
 RETRY_S = 120
-"""How long a command is retried. The queue keeps a request id for longer."""
+"""How long a command is retried. With the connection's `timeout_s`, keep it below `KEPT_MS`."""
 _PAUSE_S = 0.2
 
 _JOB_ID = msgspec.json.Decoder(int)
@@ -25,8 +25,8 @@ _BOOL = msgspec.json.Decoder(bool)
 class QueueClient:
     """The queue's calls on a connection, for any thread.
 
-    A command raises `Rejected` if an argument is out of range. It raises `TimeoutError` if no
-    retry was answered within `RETRY_S`; the command may then have run, or still run.
+    A command raises `Rejected` if an argument is out of range. It raises `TimeoutError` if the
+    queue stays busy or out of reach for `RETRY_S`; the command may then have run, or still run.
     """
 
     def __init__(self, connection: CustomConnection) -> None:
@@ -37,7 +37,10 @@ class QueueClient:
         return self._send(Enqueue(uuid4().hex, body), _JOB_ID)
 
     def claim(self, lease_ms: int = 30_000) -> Job | None:
-        """Lease the next job; return None if no job is ready."""
+        """Lease the next job; return None if no job is ready.
+
+        The lease begins when the claim is committed, so a late answer leaves less of it, or none.
+        """
         return self._send(Claim(uuid4().hex, lease_ms), _JOB)
 
     def wait_for_job(self, lease_ms: int = 30_000) -> Job:
@@ -75,7 +78,8 @@ class QueueClient:
                 if not _is_temporary(error):
                     raise
                 if time.monotonic() >= give_up_s:
-                    raise TimeoutError(f"no answer to the request {command.request_id}") from error
+                    text = f"gave up on the request {command.request_id} after {RETRY_S} s: {error}"
+                    raise TimeoutError(text) from error
                 time.sleep(_PAUSE_S)
             else:
                 assert answer is not None
@@ -87,4 +91,5 @@ def _is_temporary(error: ClientError | ResultLostError | Rejected) -> bool:
         return error.message == BUSY
     if isinstance(error, ResultLostError):  # the command has run, and a retry gets its answer
         return True
+    # A retry would open a closed connection again.
     return not error.is_lasting and error.code != "CLOSED"

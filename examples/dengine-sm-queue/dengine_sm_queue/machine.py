@@ -67,6 +67,11 @@ class JobQueue(SimpleStateMachine):
         return answer
 
     def _run(self, command: Command) -> int | Job | bool | None:
+        # Rejecting a holder's acknowledgement would make a finished job run again. Each lease has
+        # only one, so the memory stays bounded.
+        if not (isinstance(command, Ack) and self._holds_lease(command)):
+            self.requests.require_room()
+
         match command:
             case Enqueue():
                 return self._enqueue(command)
@@ -90,13 +95,16 @@ class JobQueue(SimpleStateMachine):
         return job
 
     def _ack(self, command: Ack) -> bool:
-        # An expired lease is gone by now, because `on_deadline` runs before an entry's command.
-        lease = self.leases.get(command.job)
-        if lease is None or lease.job.attempt != command.attempt:
+        if not self._holds_lease(command):
             return False
 
         self._end_lease(command.job)
         return True
+
+    def _holds_lease(self, command: Ack) -> bool:
+        # An expired lease is gone by now, because `on_deadline` runs before an entry's command.
+        lease = self.leases.get(command.job)
+        return lease is not None and lease.job.attempt == command.attempt
 
     def _begin_lease(self, lease: Lease) -> None:
         self.leases[lease.job.id] = lease
