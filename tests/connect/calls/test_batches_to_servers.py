@@ -102,7 +102,23 @@ def test_commands_and_their_sessions_share_requests(service, new_writer, monkeyp
     assert service.read() == [*range(301)]
 
 
-@only_blocking
+@pytest.mark.parametrize("machine", [BytesJournal])
+def test_few_commands_share_a_time_limit_and_a_response(service, new_writer, monkeypatch):
+    """Quick commands with small answers say nothing about the commands that follow them."""
+
+    def send_envelopes(commands):
+        sizes.append(len(commands))
+        return usual(commands)
+
+    client = new_writer(service.address)
+    calls = client.queue.sender.grpc
+    usual, sizes = calls.send_envelopes, []
+    monkeypatch.setattr(calls, "send_envelopes", send_envelopes)
+
+    assert client.note(range(600)) == counting(600)
+    assert 1 < max(sizes) <= 64
+
+
 @pytest.mark.parametrize("is_late", [False, True], ids=["lost answer", "late commit"])
 def test_a_batch_runs_once_and_in_order_across_a_failover(service, new_writer, machine, is_late):
     numbers = [*range(40), MARK, *range(40, 80)]
