@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from dengine_sm._adapters.capabilities import is_reproducible
 from dengine_sm._adapters.simple.deadlines import Alarm
 from dengine_sm._adapters.simple.definition import CONTRACT, DECLARATIONS
 from dengine_sm._adapters.simple.losses import WATCHES
@@ -156,6 +157,25 @@ async def apply_timed(
     if watch:
         watch.origins.note(machine, by_commands=True)
     return results, max(0.0, time.perf_counter() - began_s - (runner.waited_s if runner else 0))
+
+
+@contextmanager
+def outlining(machine: StateMachine) -> Iterator[None]:
+    """Let a four-method machine keep the outline of what it saves, for the test of that snapshot.
+
+    The outline is dropped afterwards, because it keeps values alive that commands have deleted.
+    """
+    # The test of a reproducible snapshot compares the bytes of two saves.
+    if not isinstance(machine, Adapter) or is_reproducible(machine):
+        yield
+        return
+
+    machine.runner.is_outlining = True
+    try:
+        yield
+    finally:
+        machine.runner.is_outlining = False
+        machine.runner.saved_outline = None
 
 
 def alarm_of(machine: object) -> Alarm | None:

@@ -1,112 +1,120 @@
-"""Tells cheaply whether a loaded state looks like the saved one, so that it needs no second save.
+"""Tells whether a loaded state is exactly the saved one, so that it needs no second save.
 
-The *outline* of an attribute describes its *levels*: the value itself, the parts of that value,
-their parts, and so on. Small levels count with their values. Of a large level, only the size and
-the types count, and only its first values are looked into.
+An *outline* is a flat copy of a machine's attributes: the type of every value, the size of every
+container, and every scalar, in order. It shares the scalars with the state, and later commands
+cannot change it. Nothing is sampled, because one rare value can make the next `save` raise.
 
 Outlines that differ prove no fault, because a correct machine may have a cache or a start time.
+The loops over values are `map` and `chain`, because Python's own would cost more than a `save`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from itertools import chain, islice
-from typing import Any, NamedTuple
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator
+from datetime import date, timedelta
+from enum import Enum
+from itertools import chain, compress, repeat, zip_longest
+from operator import is_
+from types import NoneType
+from typing import Any
+from uuid import UUID
 
-from dengine_sm._adapters.simple.attributes import Kind, fields_of, is_scalar, kind_of
+from dengine_sm._adapters.simple.attributes import is_scalar
 
-_SAMPLE = 2000
-"""How many values of one level are looked into."""
-_MOST_LEVELS = 32
-_TEXT_SAMPLE = 4096
-"""How many characters or bytes of one text count, besides its length."""
+_SCALARS = {NoneType, bool, int, float, str, bytes, date, timedelta, UUID, type}
+"""The types whose equal values are alike. Equal `datetime` values may differ in their zones."""
+
+_PARTS: dict[type, tuple[Callable[[Any], Iterable[object]], ...]] = {
+    list: (iter,),
+    tuple: (iter,),
+    set: (iter,),
+    frozenset: (iter,),
+    deque: (iter, lambda queue: [queue.maxlen]),
+    dict: (iter, dict.values),
+    defaultdict: (iter, dict.values, lambda rows: [rows.default_factory]),
+    Counter: (iter, dict.values, lambda counts: [vars(counts)]),
+    OrderedDict: (iter, OrderedDict.values, lambda rows: [vars(rows)]),
+}
+"""The functions that together give the whole content of a container."""
+
+_MOST_GROUPS = 1000
+"""A state with more groups, such as a long linked list, is quicker to save again."""
+_IMMUTABLE_TYPE = 1 << 8
+"""The bit of `__flags__` that no class of a `class` statement has."""
+
+Outline = list[list[Any]]
 
 
-class _Level(NamedTuple):
-    """Describes some values, whatever their order."""
-
-    classes: frozenset[type]
-    size: int | None
-    """The number of values; None after a large level, where that depends on the sample."""
-    digest: int | None
-    """The sum of the hashes of the scalars; None in a large level, and after one."""
-
-
-Outline = dict[str, list[_Level]]
-"""The levels of each attribute of a machine."""
-
-
-class _HiddenStateError(Exception):
-    """A value may hold state that an outline does not show, as a connection or an array does."""
+class _NoOutlineError(Exception):
+    """A value may hide state, as a connection does, or the state is no shallow tree."""
 
 
 def outline_of(machine: object) -> Outline | None:
-    """Return the outline of all attributes of a machine; None if one of them may hide state."""
+    """Return the outline of a machine; None if it has none."""
     try:
-        return {name: _levels_of(value, machine) for name, value in fields_of(machine).items()}
+        return [*_lists_of(machine)]
     except Exception:  # also, another thread may change a container meanwhile
         return None
 
 
-def has_come_back(saved: Outline | None, loaded: Outline | None, empty: Outline | None) -> bool:
-    """Tell whether a load has evidently turned the empty state into the saved one."""
-    if loaded is None or empty is None or loaded != saved or loaded == empty:
+def has_outline(machine: object, outline: Outline) -> bool:
+    """Tell whether a machine has this outline, without building its own at once."""
+    try:
+        return all(own == other for own, other in zip_longest(_lists_of(machine), outline))
+    except Exception:
         return False
 
-    # An attribute that is large from the start may have changed in values that no outline shows.
-    return not any(
-        levels[-1].digest is None and levels == empty.get(name) for name, levels in loaded.items()
-    )
+
+def _lists_of(machine: object) -> Iterator[list[Any]]:
+    """Yield an outline. A *group* has values of one place, such as the keys of all rows."""
+    groups: list[Iterable[object]] = [[machine]]
+    holders = _Holders()
+    for group in groups:
+        if len(groups) > _MOST_GROUPS:
+            raise _NoOutlineError
+
+        values = [*group]
+        types = [*map(type, values)]
+        classes = [*dict.fromkeys(types)]
+        is_mixed = len(classes) > 1
+        yield types if is_mixed else classes
+
+        for cls in classes:
+            alike: list[Any] = (
+                [*compress(values, map(is_, types, repeat(cls)))] if is_mixed else values
+            )
+            if cls in _SCALARS or (issubclass(cls, Enum) and is_scalar(cls)):
+                yield alike
+            elif cls in _PARTS:
+                yield [*map(len, alike)]
+                holders.add([*filter(None, alike)])  # all empty tuples are one object
+                groups += [chain.from_iterable(map(part, alike)) for part in _PARTS[cls]]
+            elif _has_only_attributes(cls):
+                holders.add(alike)
+                groups.append(map(object.__getstate__, alike))  # the dict, and the slots
+            else:
+                raise _NoOutlineError
 
 
-def _levels_of(attribute: object, machine: object) -> list[_Level]:
-    levels: list[_Level] = []
-    seen = {id(machine)}
-    groups: list[Collection[object]] = [[attribute]]
-    is_whole = True
-    while groups:
-        classes: frozenset[type] = frozenset(map(type, chain.from_iterable(groups)))
-        is_visible = all(is_scalar(cls) or kind_of(cls) for cls in classes)
-        if not is_visible or len(levels) == _MOST_LEVELS:
-            raise _HiddenStateError
+class _Holders:
+    """Notices a container or an object that is in two places, which an outline would not show."""
 
-        size = sum(map(len, groups)) if is_whole else None
-        is_whole = size is not None and size <= _SAMPLE
+    def __init__(self) -> None:
+        self._ids: set[int] = set()
+        self._alive: list[list[object]] = []
+        """Keeps the ids distinct, since `__getstate__` makes new containers."""
 
-        # Each group gets its share of the sample, so that a large one does not hide the others.
-        share = None if is_whole else 1 + _SAMPLE // len(groups)
-        values = [value for group in groups for value in islice(group, share)]
-        levels.append(_Level(classes, size, _digest_of(values) if is_whole else None))
-
-        groups = []
-        for value in values:
-            cls: type = type(value)
-            if (kind := kind_of(cls)) and id(value) not in seen:
-                seen.add(id(value))
-                groups += _parts_of(value, kind)
-    return levels
+    def add(self, holders: list[object]) -> None:
+        expected = len(self._ids) + len(holders)
+        self._ids.update(map(id, holders))
+        self._alive.append(holders)
+        if len(self._ids) != expected:
+            raise _NoOutlineError
 
 
-def _parts_of(holder: Any, kind: Kind) -> list[Collection[object]]:
-    """Return the keys, items, names and attributes of a container or an object, in groups."""
-    groups: list[Collection[object]] = []
-    if kind is Kind.MAPPING:
-        # A subclass of `dict` may change when it is read, as an LRU cache does.
-        groups += dict.keys(holder), dict.values(holder)
-    elif kind is not Kind.OBJECT:
-        groups.append(holder)
-
-    fields = fields_of(holder)
-    groups += fields.keys(), fields.values()
-    return [group for group in groups if len(group)]
-
-
-def _digest_of(values: Iterable[object]) -> int:
-    digest = 0
-    for value in values:
-        cls: type = type(value)
-        if isinstance(value, str | bytes):
-            digest += hash((len(value), value[:_TEXT_SAMPLE]))
-        elif is_scalar(cls):
-            digest += hash((value,))  # the sum of bare integers would not change with a transfer
-    return digest
+def _has_only_attributes(cls: type) -> bool:
+    """Tell whether a class and its bases are written in Python, and so keep no state in C."""
+    constructor: object = cls.__new__
+    is_native = any(base.__flags__ & _IMMUTABLE_TYPE for base in cls.__mro__[:-1])
+    return constructor is object.__new__ and not is_native

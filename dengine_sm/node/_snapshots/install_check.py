@@ -7,12 +7,12 @@ writes one. Both call `install_and_check`, so they cannot disagree about a state
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from dengine_sm._adapters.capabilities import is_reproducible, length_of
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._adapters.simple.boundary import authors_object
-from dengine_sm._adapters.simple.outlines import Outline, has_come_back
 from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.contract import SnapshotMetadata, StateMachine
@@ -43,8 +43,7 @@ async def install_and_check(
     Raises:
         SnapshotError: the machine has another state than the snapshot's writer had.
     """
-    saved_outline = writer.runner.saved_outline if isinstance(writer, Adapter) else None
-    empty_outline = await _outline_of(machine) if saved_outline else None
+    had_saved_attributes = await _has_saved_attributes(machine, writer)
     empty_len = await in_thread(length_of, machine)
 
     await install_into(machine, metadata, files)
@@ -69,10 +68,9 @@ async def install_and_check(
             )
     elif isinstance(machine, Adapter):
         # The adapter sets `last_applied` itself, so the check of that id above does not show that
-        # the author's `load` works. Unless the attributes show that, the loaded state is saved
-        # again, and compared.
-        outline = await _outline_of(machine) if saved_outline else None
-        if has_come_back(saved_outline, outline, empty_outline):
+        # the author's `load` works. So the loaded state is saved again, and compared, unless
+        # `load` has turned other attributes into exactly those that were saved.
+        if not had_saved_attributes and await _has_saved_attributes(machine, writer):
             return
 
         loaded_checksum = await _checksum_of(machine, scratch / "again")
@@ -84,10 +82,12 @@ async def install_and_check(
             )
 
 
-async def _outline_of(machine: StateMachine) -> Outline | None:
-    if not isinstance(machine, Adapter):
-        return None
-    return await machine.runner.thread.run(machine.runner.outline)
+async def _has_saved_attributes(machine: StateMachine, writer: StateMachine | None) -> bool:
+    """Tell whether a machine is known to have the attributes that `writer` had at its `save`."""
+    outline = writer.runner.saved_outline if isinstance(writer, Adapter) else None
+    if outline is None or not isinstance(machine, Adapter):
+        return False
+    return await machine.runner.thread.run(partial(machine.runner.has_outline, outline))
 
 
 def _loss_text(machine: StateMachine, losses: list[str]) -> str:

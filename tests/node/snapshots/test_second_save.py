@@ -1,10 +1,12 @@
-"""The test of a snapshot saves the loaded state again, unless that evidently is the saved one."""
+"""The test of a snapshot saves the loaded state again, unless that is the saved one."""
 
 import json
 import pickle
 import sqlite3
+import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from datetime import datetime, timedelta, tzinfo
 
 import pytest
 from support.wallets import node_of
@@ -28,7 +30,7 @@ class Rows:
         return b""
 
     def save(self, path):
-        path.write_text(json.dumps(self._rows, sort_keys=True))
+        path.write_text(json.dumps(self._rows))
 
     def load(self, path):
         self._rows = json.loads(path.read_text())
@@ -119,6 +121,90 @@ class CannotSaveWhatItLoads(Rows):
         path.write_text(json.dumps({key: row and asdict(row) for key, row in self._rows.items()}))
 
 
+class LoadsOneNestedValueAsList(Rows):
+    def apply(self, command):
+        self._rows = {str(number): {"tags": None} for number in range(int(command))}
+        self._rows["last"] = {"tags": {"new"}}
+
+    def save(self, path):
+        rows = self._rows.items()
+        tags = {key: {"tags": row["tags"] and [*row["tags"] - {""}]} for key, row in rows}
+        path.write_text(json.dumps(tags))
+
+
+class LosesOneField(Rows):
+    def load(self, path):
+        super().load(path)
+        if self._rows:
+            [*self._rows.values()][-1].clear()
+
+    def save(self, path):
+        rows = self._rows.items()
+        path.write_text(json.dumps({key: {"number": row["number"]} for key, row in rows}))
+
+
+class Slotted:
+    __slots__ = ("_size", "number")
+
+
+class LosesOneSlot(PickledObjects):
+    def apply(self, command):
+        self._rows = [Slotted() for _ in range(int(command))]
+        self._rows[-1].number = self._rows[-1]._size = 1
+
+    def save(self, path):
+        assert all(row._size for row in self._rows if hasattr(row, "number"))
+        super().save(path)
+
+    def load(self, path):
+        super().load(path)
+        if self._rows:
+            del self._rows[-1]._size
+
+
+class LosesPrivateValues(Rows):
+    """The lost values keep their number and their types."""
+
+    def apply(self, command):
+        self._rows = {str(number): number for number in range(int(command))}
+        self._names = [*self._rows]
+
+    def save(self, path):
+        names = getattr(self, "_names", [])
+        path.write_text(json.dumps({name: self._rows[name] for name in names}))
+
+    def load(self, path):
+        super().load(path)
+        self._names = [""] * len(self._rows)
+
+
+class LosesTimeZone(Rows):
+    """The loaded time is equal to the saved one."""
+
+    def apply(self, command):
+        self._rows = {"time": datetime(2020, 1, 1, tzinfo=Zone())}
+
+    def save(self, path):
+        rows = self._rows.items()
+        path.write_text(json.dumps({key: [str(time), time.tzinfo.key] for key, time in rows}))
+
+    def load(self, path):
+        rows = json.loads(path.read_text()).items()
+        self._rows = {key: datetime.fromisoformat(text) for key, (text, _) in rows}
+
+
+class Zone(tzinfo):
+    key = "zone"
+
+    def utcoffset(self, time):
+        return timedelta(0)
+
+
+class Cyclic(PickledObjects):
+    def apply(self, command):
+        self._rows.update(dict.fromkeys(range(int(command)), self._rows))
+
+
 async def saves_and_problem(machine, directory, rows):
     saves = []
 
@@ -136,7 +222,9 @@ async def saves_and_problem(machine, directory, rows):
 
 
 @pytest.mark.parametrize("rows", [3, LARGE])
-@pytest.mark.parametrize(("machine", "saves"), [(Rows, 1), (PickledObjects, 1), (Reproducible, 2)])
+@pytest.mark.parametrize(
+    ("machine", "saves"), [(Rows, 1), (PickledObjects, 1), (Reproducible, 2), (Cyclic, 2)]
+)
 async def test_a_state_that_has_come_back_is_saved_once(tmp_path, machine, saves, rows):
     assert await saves_and_problem(machine, tmp_path, rows) == (saves, "")
 
@@ -150,9 +238,30 @@ async def test_a_state_that_has_come_back_is_saved_once(tmp_path, machine, saves
         (LosesDatabase, NO_EFFECT),
         (LosesFile, NO_EFFECT),
         (CannotSaveWhatItLoads, "save raised TypeError"),
+        (LoadsOneNestedValueAsList, "save raised TypeError"),
+        (LosesOneField, "save raised KeyError"),
+        (LosesOneSlot, "save raised AttributeError"),
+        (LosesPrivateValues, "save raised KeyError"),
+        (LosesTimeZone, "save raised AttributeError"),
     ],
 )
 async def test_what_only_a_second_save_shows_is_noticed(tmp_path, machine, expected, rows):
     _, problem = await saves_and_problem(machine, tmp_path, rows)
 
     assert expected in problem
+
+
+async def test_the_test_keeps_no_value_of_the_state_alive(tmp_path):
+    value = bytes(range(100))
+
+    class Holds(PickledObjects):
+        def apply(self, command):
+            self._rows = [value] if command == b"add" else []
+
+    async with node_of(Holds, tmp_path) as node:
+        references = sys.getrefcount(value)
+        await node.propose(b"add")
+        await node.take_snapshot()
+        await node.propose(b"delete")
+
+        assert sys.getrefcount(value) == references
