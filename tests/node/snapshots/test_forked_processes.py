@@ -128,6 +128,47 @@ with connect(Limited, "./data").serve() as db:
     assert saved() == [b"5"]
 
 
+@pytest.mark.every_python
+def test_the_child_finalizes_nothing_of_its_parent(gate):
+    done = run("""
+import gc, tempfile, threading
+from concurrent.futures import ThreadPoolExecutor
+
+class Local(threading.local):
+    pass
+
+local, derived = threading.local(), Local()
+
+def write_without_flush():
+    local.file = open("of-a-thread", "w")
+    local.file.write("once")
+    derived.directory = tempfile.TemporaryDirectory(dir=".", prefix="temporary")
+
+def leave_garbage():
+    cycle = [tempfile.TemporaryDirectory(dir=".", prefix="temporary")]
+    cycle.append(cycle)
+
+def start_a_collection():
+    [[] for _ in range(100_000)]
+
+with ThreadPoolExecutor(1) as thread, connect(Counter, "./data").serve() as db:
+    thread.submit(write_without_flush).result()
+    db.execute(b"add")
+
+    gc.set_threshold(50_000)
+    gc.collect()
+    leave_garbage()
+    os.register_at_fork(after_in_child=start_a_collection)
+    take_snapshot(db)
+
+    thread.submit(lambda: local.file.close()).result()
+    print(Path("of-a-thread").read_text(), len([*Path().glob("temporary*")]), gc.isenabled())
+""")
+
+    assert (done.stdout, done.stderr) == ("once 2 True\n", "")
+    assert gate.child()
+
+
 def test_under_gevent_no_other_greenlet_runs_in_the_child():
     pytest.importorskip("gevent")
     program = """
