@@ -75,10 +75,10 @@ def _lists_of(machine: object) -> Iterator[list[Any]]:
             raise _NoOutlineError
 
         values = [*group]
-        types = [*map(type, values)]
-        classes = [*dict.fromkeys(types)]
+        classes = [*dict.fromkeys(map(type, values))]
         is_mixed = len(classes) > 1
-        yield types if is_mixed else classes
+        types = [*map(type, values)] if is_mixed else classes
+        yield types
 
         for cls in classes:
             alike: list[Any] = (
