@@ -16,7 +16,7 @@ from datetime import date, timedelta
 from enum import Enum
 from itertools import chain, compress, repeat, zip_longest
 from operator import is_
-from types import NoneType
+from types import MemberDescriptorType, NoneType
 from typing import Any
 from uuid import UUID
 
@@ -90,7 +90,7 @@ def _lists_of(machine: object) -> Iterator[list[Any]]:
                 yield [*map(len, alike)]
                 holders.add([*filter(None, alike)])  # all empty tuples are one object
                 groups += [chain.from_iterable(map(part, alike)) for part in _PARTS[cls]]
-            elif _has_only_attributes(cls):
+            elif _has_only_attributes(cls) and not _may_compute_slots(cls):
                 holders.add(alike)
                 groups.append(map(object.__getstate__, alike))  # the dict, and the slots
             else:
@@ -118,3 +118,16 @@ def _has_only_attributes(cls: type) -> bool:
     constructor: object = cls.__new__
     is_native = any(base.__flags__ & _IMMUTABLE_TYPE for base in cls.__mro__[:-1])
     return constructor is object.__new__ and not is_native
+
+
+def _may_compute_slots(cls: type) -> bool:
+    """Tell whether reading a slot may run the author's code, as a cached property of attrs does.
+
+    That could change the state on this host alone.
+    """
+    members = [member for base in cls.__mro__[-2::-1] for member in [*vars(base).items()]]
+    slots = {name for name, member in members if isinstance(member, MemberDescriptorType)}
+    visible = dict(members)
+
+    has_hook = "__getattr__" in visible or "__getattribute__" in visible
+    return any(has_hook or not isinstance(visible[name], MemberDescriptorType) for name in slots)

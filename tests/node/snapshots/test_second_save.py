@@ -7,7 +7,9 @@ import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta, tzinfo
+from functools import cached_property
 
+import attrs
 import pytest
 from support.wallets import node_of
 
@@ -265,3 +267,29 @@ async def test_the_test_keeps_no_value_of_the_state_alive(tmp_path):
         await node.propose(b"delete")
 
         assert sys.getrefcount(value) == references
+
+
+async def test_the_test_computes_no_cached_property(tmp_path):
+    computed = []
+
+    @attrs.define
+    class Order:
+        number: int
+
+        @cached_property
+        def total(self):
+            computed.append(self.number)
+
+    class Orders(Rows):
+        def apply(self, command):
+            self._rows = [Order(1)]
+
+        def save(self, path):
+            path.write_text(json.dumps([order.number for order in self._rows]))
+
+        def load(self, path):
+            self._rows = [*map(Order, json.loads(path.read_text()))]
+
+    _, problem = await saves_and_problem(Orders, tmp_path, 1)
+
+    assert (problem, computed) == ("", [])
