@@ -169,6 +169,40 @@ with ThreadPoolExecutor(1) as thread, connect(Counter, "./data").serve() as db:
     assert gate.child()
 
 
+def test_under_the_command_run_a_child_finalizes_no_local_value_of_a_thread(gate):
+    Path("plugin.py").write_text("""
+import tempfile, threading
+from node.forkable_counters import Counter
+
+local = threading.local()
+local.directory = tempfile.TemporaryDirectory(dir=".", prefix="temporary")
+""")
+    tool = [sys.executable, "-m", "dengine_sm.cli"]
+    address = f"127.0.0.1:{free_port()}"
+    command = [
+        *tool,
+        "run",
+        "--target",
+        "./data",
+        "--machine",
+        "plugin:Counter",
+        "--listen",
+        address,
+    ]
+
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout.readline().startswith(b"ready")
+            with connect(Counter, address) as db:
+                db.execute(b"add")
+            subprocess.run([*tool, "snapshot", "--target", address], check=True, timeout=100)
+
+            assert gate.child()
+            assert [*Path().glob("temporary*")]
+        finally:
+            server.terminate()
+
+
 def test_under_gevent_no_other_greenlet_runs_in_the_child():
     pytest.importorskip("gevent")
     program = """
