@@ -131,7 +131,7 @@ def _to_a_server(root: Path, machine: Any) -> None:
                 "CPU time of a command": f"{statistics.median(many_s) / count * 1e6:.1f} µs",
                 "times that of Client.apply": spread(ratios),
             }
-            report("batches to a server", f"{machine.__name__}, {count:,} commands", cells)
+            report("server_batches", f"{machine.__name__}, {count:,} commands", cells)
 
 
 def _beside_slow_callers(root: Path, slow_s: float) -> None:
@@ -163,7 +163,7 @@ def _beside_slow_callers(root: Path, slow_s: float) -> None:
         "imported for each slow command": f"{imported:.0f}",
         "times the slow callers' time alone": f"{beside_s / alone_s:.2f}",
     }
-    report("a batch beside slow callers", f"commands of {slow_s * 1000:.0f} ms", cells)
+    report("slow_callers", f"commands of {slow_s * 1000:.0f} ms", cells)
 
 
 def run(root: Path) -> None:

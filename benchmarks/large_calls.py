@@ -103,7 +103,7 @@ def _measure(address: str, server: psutil.Process, size: int) -> None:
                 "HTTP": f"{http_ms:.2f} ms",
                 "Ratio": f"{client_ms / http_ms:.2f}",
             }
-            report("large calls", f"{title} of {size:,} bytes", cells)
+            report("large_calls", f"{title} of {size:,} bytes", cells)
 
         wait(client.__aexit__())
 

@@ -211,7 +211,7 @@ def _compare_cpu(directory: Path, earlier: Path, size_mb: int, value_bytes: int)
             "Earlier": f"{statistics.median(earlier_s):.2f} s",
             "Ratio": spread([one / other for one, other in zip(now_s, earlier_s, strict=True)]),
         }
-        report("snapshot CPU", f"{size_mb:,} MB, {name}", cells)
+        report("snapshot_cpu", f"{size_mb:,} MB, {name}", cells)
 
 
 if __name__ == "__main__":

@@ -209,7 +209,7 @@ async def _measure(name: str, directory: Path, log: LogSection) -> None:
         uploads = _time_uploads(node)
         for size_mib in _SIZES_MIB:
             cells = await _compare(node, uploads, size_mib)
-            report("Uploads", f"{name}, {size_mib} MiB", cells)
+            report("uploads", f"{name}, {size_mib} MiB", cells)
 
 
 def main() -> None:
