@@ -15,7 +15,7 @@ from dengine_sm import CommitLogError, DEngineError
 from dengine_sm.application import SchemaError
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.config import HistorySection
-from dengine_sm.errors import ProposalOutcomeUnknown, UpgradeRequiredError
+from dengine_sm.errors import ProposalOutcomeUnknown, SnapshotError, UpgradeRequiredError
 from dengine_sm.log._records import unpack_commands
 from dengine_sm.node._readiness import why_not_ready
 
@@ -174,6 +174,9 @@ async def _start(host):
         if isinstance(exc, UpgradeRequiredError | SchemaError):
             is_excused = service.may_be_refused
             host.machine = cluster.workload.releases[-1]
+        elif isinstance(exc, SnapshotError) and "could try its load" in str(exc):
+            # An old host that cannot reach the log publishes no snapshot for the handover.
+            is_excused = cluster.troubled_s > service.began_s
         else:
             # A migration reports a full log with an error of its own.
             is_full = isinstance(exc, ConversionFailed) and "the log is too full" in str(exc)
