@@ -15,6 +15,7 @@ from dengine_sm import CustomConnection, connect
 
 sys.path.append(str(Path(__file__).parents[1] / "examples/dengine-sm-queue"))
 from dengine_sm_queue import Counts, JobQueueV2, QueueClient
+from dengine_sm_queue.machine import CLOCK_MARGIN_MS
 from dengine_sm_queue.messages import Claim, Enqueue
 
 _BODY = "j" * 100
@@ -53,7 +54,7 @@ def abandon_a_lease(connection: CustomConnection) -> float:
     sent_s = time.monotonic()
     job = queue.claim(_SHORT_LEASE_MS)
     assert job is not None
-    return sent_s + _SHORT_LEASE_MS / 1000
+    return sent_s + (_SHORT_LEASE_MS + CLOCK_MARGIN_MS) / 1000
 
 
 def take_over(connection: CustomConnection) -> float:

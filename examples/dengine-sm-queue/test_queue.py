@@ -4,7 +4,7 @@ from uuid import uuid4
 
 import pytest
 from dengine_sm_queue import request_ids
-from dengine_sm_queue.machine import JobQueue
+from dengine_sm_queue.machine import CLOCK_MARGIN_MS, JobQueue
 from dengine_sm_queue.messages import Ack, Claim, Enqueue
 from dengine_sm_queue.version2 import JobQueueV2
 from msgspec.json import decode, encode
@@ -30,7 +30,7 @@ def test_an_acknowledged_job_is_gone(queue):
     assert send(queue, Ack, job=1, attempt=1) is True
 
     assert send(queue, Ack, job=1, attempt=1) is False
-    pass_time(queue, 100)
+    pass_time(queue, 100 + CLOCK_MARGIN_MS)
     assert send(queue, Claim, lease_ms=100) is None
 
 
@@ -38,7 +38,7 @@ def test_a_job_is_hidden_until_its_lease_ends(queue):
     send(queue, Enqueue, body="mail")
     send(queue, Claim, lease_ms=30_000)
 
-    pass_time(queue, 29_999)
+    pass_time(queue, 29_999 + CLOCK_MARGIN_MS)
     assert queue.query(b"has_work") == b"false"
 
     pass_time(queue, 1)
@@ -48,7 +48,7 @@ def test_a_job_is_hidden_until_its_lease_ends(queue):
 def test_only_the_present_holder_can_acknowledge(queue):
     send(queue, Enqueue, body="mail")
     send(queue, Claim, lease_ms=100)
-    pass_time(queue, 100)
+    pass_time(queue, 100 + CLOCK_MARGIN_MS)
     assert send(queue, Ack, job=1, attempt=1) is False
 
     send(queue, Claim, lease_ms=100)
@@ -73,7 +73,7 @@ def test_expired_jobs_go_first_once_the_log_has_switched(version, log_format, ex
     send(queue, Claim, lease_ms=100)
     send(queue, Claim, lease_ms=100)
 
-    pass_time(queue, 100)
+    pass_time(queue, 100 + CLOCK_MARGIN_MS)
 
     assert expected == [send(queue, Claim, lease_ms=100)["body"] for _ in expected]
 
@@ -133,7 +133,7 @@ def test_a_snapshot_keeps_jobs_leases_and_requests(queue, tmp_path):
 
     loaded = JobQueueV2()
     loaded.load(tmp_path / "state")
-    pass_time(loaded, 100)
+    pass_time(loaded, 100 + CLOCK_MARGIN_MS)
 
     assert loaded.apply(command) == b"1"
     assert send(loaded, Claim, lease_ms=100) == {"id": 1, "body": "mail", "attempt": 2}

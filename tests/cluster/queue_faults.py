@@ -131,7 +131,7 @@ async def work(connection, rng, told):
         if luck < 0.2:
             continue
         if luck < 0.3:
-            await asyncio.sleep(rng.uniform(0.8, 1.1) * LEASE_MS / 1000)
+            await asyncio.sleep(rng.uniform(0.8, 1.3) * LEASE_MS / 1000)
 
         if await asyncio.to_thread(queue.ack, job):
             told.acknowledged[job.id] += 1
