@@ -92,9 +92,18 @@ def _lists_of(machine: object) -> Iterator[list[Any]]:
                 groups += [chain.from_iterable(map(part, alike)) for part in _PARTS[cls]]
             elif _has_only_attributes(cls) and not _may_compute_slots(cls):
                 holders.add(alike)
-                groups.append(map(object.__getstate__, alike))  # the dict, and the slots
+                groups.append(_attributes_of(alike, cls))
             else:
                 raise _NoOutlineError
+
+
+def _attributes_of(objects: list[object], cls: type) -> Iterable[object]:
+    """Return the dict of each object of a class, together with its slots if it has any."""
+    if any(vars(base).get("__slots__") for base in cls.__mro__):
+        return map(object.__getstate__, objects)
+
+    # `__getstate__` would store a list of the slots in the author's class.
+    return map(object.__getattribute__, objects, repeat("__dict__"))
 
 
 class _Holders:
