@@ -12,7 +12,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from conformance.stores import PLUGIN
+from conformance.plugins.stores import PLUGIN
 from support.cli import cli
 from support.variants import with_repeats
 
@@ -44,7 +44,7 @@ def test_a_new_application_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-# `conformance/test_stores.py` installs the same log, and runs the whole kit on it.
+# `conformance/log_store/test_stores.py` installs the same log, and runs the whole kit on it.
 @pytest.mark.parametrize("flag", with_repeats(["--custom", "--log", "--backup"], ["--log"]))
 def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
     result = cli("new", "mine", flag, "--directory", str(tmp_path))

@@ -2,8 +2,9 @@
 
 `python tests/conformance/matrix.py` draws which checks fail for each broken machine, in
 `docs/conformance-matrix.svg`. Some mistakes violate several clauses. The broken machines are in
-`broken.py`, the engines in `broken_engines.py`, and the log stores in `stores.py`. In CI, a check
-may end at the expected finding, and a few broken machines are left to a longer run.
+`plugins/broken.py`, the engines in `plugins/broken_engines.py`, and the log stores in
+`plugins/stores.py`. In CI, a check may end at the expected finding, and a few broken machines are
+left to a longer run.
 
 `python tests/conformance/matrix.py --alone [PLUGIN ...]` tests that each plugin of `ALONE` fails
 exactly one check, and that this check passes without the part that is listed. DET-1 and NODES may
@@ -26,13 +27,13 @@ import pytest
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
 
-from conformance import (  # noqa: E402 - found by the line above
+from conformance.plugins import (  # noqa: E402 - found by the line above
     broken_engines,
     broken_tallies,
     engines,
     stores,
 )
-from conformance.broken import BANKS, BROKEN, broken_subject, careful_bank_subject  # noqa: E402
+from conformance.plugins.broken import BANKS, BROKEN, broken_subject, careful_bank_subject  # noqa: E402
 
 from dengine_sm.conformance._engine import long_views  # noqa: E402
 from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES  # noqa: E402

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from conformance.broken import BROKEN, broken_subject
-from conformance.custom import BANKS
+from conformance.plugins.broken import BROKEN, broken_subject
+from conformance.plugins.custom import BANKS
 from conformance.trials import ShortTrial
 
 from dengine_sm.conformance._harness.findings import CLAUSES

@@ -6,7 +6,7 @@ import re
 
 import attrs
 import pytest
-from conformance.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
+from conformance.plugins.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
 from conformance.trials import ShortTrial, after
 from hypothesis import strategies as st
 from support.variants import with_repeats

@@ -15,7 +15,7 @@ from dengine_sm.conformance import StateMachineTests
 
 OWN_TESTS = """
 import pytest
-from conformance.broken import ReversesResults
+from conformance.plugins.broken import ReversesResults
 from dengine_sm.conformance import StateMachineTests
 
 class TestMine(StateMachineTests):
@@ -39,7 +39,7 @@ def dengine_sm_backends():
 """
 
 CLOSING = """
-from conformance.custom import READS, DurableBank, Workload, st
+from conformance.plugins.custom import READS, DurableBank, Workload, st
 from dengine_sm import Backend, Survives, hookimpl
 
 class Synced(DurableBank):

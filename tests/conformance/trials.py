@@ -19,7 +19,8 @@ class SharedForkServer(ForkServer):
 
     def __init__(self):
         subjects = (
-            f"conformance.{name}" for name in ("broken", "broken_engines", "lives", "ordinary")
+            f"conformance.plugins.{name}"
+            for name in ("broken", "broken_engines", "lives", "ordinary")
         )
         super().__init__(dict, "dengine_sm.conformance._suite", __name__, *subjects)
 

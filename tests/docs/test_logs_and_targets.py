@@ -8,7 +8,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from conformance.stores import block_with, template_of
+from conformance.plugins.stores import block_with, template_of
 from support.shell import Shell
 from support.variants import short_checks
 

@@ -3,7 +3,7 @@
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.polling import until_async
 from support.tallies import Tally
 

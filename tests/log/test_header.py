@@ -7,7 +7,7 @@ from itertools import count
 
 import attrs
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.applications import config_of
 from support.counter import InMemory
 

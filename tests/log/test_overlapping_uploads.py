@@ -5,7 +5,7 @@ import logging
 from contextlib import suppress
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.polling import until_async
 from support.shared_nodes import PUT, node_of
 

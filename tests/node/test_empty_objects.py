@@ -3,7 +3,7 @@
 import traceback
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.nodes import JournalEngine, put
 from support.wallets import Wallet, node_of, wallet
 

@@ -4,7 +4,7 @@ import re
 import sys
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.cli import cli
 from support.urls import Counter
 from support.urls import url as url

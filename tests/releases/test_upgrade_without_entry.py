@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from releases.processes import LAST_RELEASE, unpacked
 from support.wallets import node_of, rows, wallet
 
@@ -14,7 +14,7 @@ UPGRADES_AND_DIES = """
 import asyncio, json, os, sys
 from pathlib import Path
 sys.path.append(sys.argv[1])
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import NodeSection
 from dengine_sm.log.shared import SharedLog

@@ -5,7 +5,7 @@ import threading
 from contextlib import closing
 
 import pytest
-from conformance.engines import DictEngine, DictView, OnDisk, subject_of
+from conformance.plugins.engines import DictEngine, DictView, OnDisk, subject_of
 from support.cli import cli
 
 from dengine_sm import PluginError

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from itertools import count
 
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 
 from dengine_sm import NodeBuilder
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection

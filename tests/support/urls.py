@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from dengine_sm import LogBackend, hookimpl
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.log.store import MissingLogError

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import attrs
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.applications import builder, config_of, python
 from support.cli import cli
 from support.directory_contents import files_in

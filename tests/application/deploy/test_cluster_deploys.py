@@ -10,7 +10,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 from application.cluster_releases import release, state_of, tasks_of, with_task
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.applications import rows_of
 from support.deploys import seeds
 from support.polling import until_async

@@ -13,7 +13,7 @@ from itertools import count
 import pytest
 from application.cluster_releases import cluster as cluster
 from application.cluster_releases import state_of
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from releases.processes import Release
 from support.cli import cli
 from support.logs import LogServer, location

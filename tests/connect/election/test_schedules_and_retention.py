@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.applications import program
 from support.cli import cli
 from support.polling import until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from node.forkable_counters import (
     Counter,
     Gate,

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.cli import cli, cli_json
 from support.tallies import Tally
 from support.variants import spread, usually

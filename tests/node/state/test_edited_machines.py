@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.wallets import Wallet, accepted_index, crash, node_of, total, wallet
 
 from dengine_sm.config import HistorySection

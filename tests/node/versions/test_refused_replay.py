@@ -4,7 +4,7 @@ import asyncio
 import shutil
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.cli import cli_async
 from support.tills import Dearer, Till
 from support.wallets import accepted_index, crash, node_of, total, wallet

@@ -4,7 +4,7 @@ import asyncio
 import shutil
 
 import pytest
-from conformance.stores import Unsynced
+from conformance.plugins.stores import Unsynced
 from support.notes import in_memory, on_disk, plain_class, subclass, without_base
 from support.wallets import crash, node_of
 

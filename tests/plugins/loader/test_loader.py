@@ -14,9 +14,9 @@ from typing import Any, ClassVar
 from urllib.request import urlopen
 
 import pytest
-from conformance.broken_engines import SharesAStaleState
-from conformance.engines import OnDisk
-from conformance.stores import SqliteStore
+from conformance.plugins.broken_engines import SharesAStaleState
+from conformance.plugins.engines import OnDisk
+from conformance.plugins.stores import SqliteStore
 from support.nodes import JournalEngine
 from support.polling import until_async
 from support.twenty_methods import Plain

@@ -5,7 +5,7 @@ import json
 import re
 
 import pytest
-from conformance.stores import SqliteStore
+from conformance.plugins.stores import SqliteStore
 from support.nodes import JournalEngine
 from support.ported_classes import ported
 from support.twenty_methods import Plain
