@@ -76,18 +76,14 @@ class _LifeTests:
     ) -> None:
         """Run a real node with the target through a seeded history, and restore it.
 
-        The history has snapshots, purges, restarts, kills and changes of writer, and each restore
-        is compared with a reference replica. The check also lists 1,100 objects (`standard`:
-        2,100), and injects the faults of NODES into each call, except for cancellation. `create`
+        The history has snapshots, purges, kills and changes of writer. The check also lists many
+        objects, and injects the faults of NODES into each call, except for cancellation. `create`
         also runs on a nearly full disk. It tests no power failure.
 
-        Each call is also made during an outage, which lasts to the end of the call or for 1 s
-        (`standard`: 5 s). Every file, socket and `sqlite3` operation fails, with an I/O error, a
-        denied permission, a refused connection or a timeout, and the process can open no new file
-        or connection. For `list` and `create`, all paths also vanish, as on a disk that is
-        unmounted. The call must raise, or give the true answer. An empty list,
-        `ObjectMissingError`, and a `create` or `delete` that returns without effect all fail the
-        check.
+        Each call is also made during an outage, in which every file, socket and `sqlite3` operation
+        fails, or all paths vanish, as on a disk that is unmounted. The call must raise, or give the
+        true answer. An empty list, `ObjectMissingError`, and a `create` or `delete` that returns
+        without effect all fail the check.
 
         So does a target that publishes a file without any sync, or that hides a single I/O error in
         a glob or `os.walk`. The kit sees only the syncs that Python code makes. If `create` shows

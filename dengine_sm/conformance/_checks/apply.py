@@ -91,27 +91,14 @@ class ApplyChecks:
     def test_apply_4_chunks_do_not_matter(self, trial: Trial) -> None:
         """Compare chunks with the same entries applied one at a time; vary an engine's writes.
 
-        The check also builds a large state with the workload's `grow`: 2,600 items in `quick`
-        (1,300 in a key-value machine), 12,000 in `standard` and 70,000 in `deep`. One long chunk,
-        chunks of 100 and over a thousand single entries must agree. `len`, `get` and the pages of
-        `scan_prefix` must miss no item. Here and in the other checks, a machine whose commands get
-        slower as its state grows may get fewer items, which the summary then says.
-
-        It prints the apply rate near the first and the last item, as the median of three chunks of
-        100 entries. The rate never fails the check, but a steep drop suggests that each chunk
+        The check also builds a large state with the workload's `grow`, of which `len`, `get` and
+        the pages of `scan_prefix` must miss no item. It prints the apply rate near the first and
+        the last item. The rate never fails the check, but a steep drop suggests that each chunk
         copies or rewrites the state.
 
-        An engine gets 1,200 small writes with overwrites, deletes, flushes and reopening, and then
-        values of every size up to 1 MiB in place of each other. It also gets one write of 34,000
-        rows, one that deletes most of them, and one of 12 MiB. Readers must see each write whole or
-        not at all. `get_many` gets 1,024 keys, some absent or repeated.
-
-        Rows of an old state of 4 MB (`standard`: up to 32 MB) are deleted and overwritten in every
-        order. They are read again after as many bytes of other writes, flushes and restarts.
-
-        A few rows are also overwritten with values of the same sizes, and read after each write, up
-        to 2,100 times (`standard`: 8,400) without a restart. That finds a cache that goes stale
-        when a file or a slot is used again.
+        In an engine, it finds a large write that readers see in part, a deleted or overwritten row
+        that returns after flushes and restarts, a cache that goes stale when a file or a slot is
+        used again, and a `get_many` that mishandles absent or repeated keys.
         """
         run_on_engine(trial, operations.many_writes, operations.large_writes)
         run_on_engine(trial, operations.large_values, *past.runs(trial), *past.steady_runs(trial))
@@ -132,30 +119,21 @@ class ApplyChecks:
     def test_apply_5_malformed_commands_are_rejected(self, trial: Trial) -> None:
         """Apply damaged and hostile commands; then read, restart and install a snapshot.
 
-        The check finds the fields of the workload's commands: in words, in JSON that may follow
-        words, in CBOR that may follow an opcode, or in windows of 1 to 8 raw bytes. The summary
-        says if a limit leaves fields out. In a state that accepts the command, the check replaces
-        each field by:
+        The check finds the fields of the workload's commands, in words, JSON, CBOR or raw bytes.
+        The summary says if it has left fields out. It truncates the commands, and replaces each
+        field by:
 
         - every other type, and objects and arrays with missing, extra or repeated items;
-        - NaN, infinity, negative numbers, the limits of 32 and 64 bits, and integers of up to 5,000
-          digits;
-        - surrogates, invalid UTF-8, NUL, separators, quotes, and empty and long texts;
-        - unusual texts, one at a time: Unicode's line separators, control characters, a byte order
-          mark, spaces at the ends, backslashes, wildcards, and letters that normalization or case
-          folding changes;
-        - for a text that looks like a number or a date, extremes such as `1e30`, `Infinity`,
-          `9999-12-31` and `2023-02-30`;
-        - values nested 300 to 5,000 deep.
+        - NaN, infinity, negative and huge numbers, and extreme or impossible dates;
+        - empty, long and unusual texts, as with invalid UTF-8, NUL, quotes or line separators;
+        - deeply nested values.
 
-        It also truncates commands, and applies fixed inputs such as 100,000 opening brackets. A
-        machine may accept or reject each of them, but must not raise. Afterwards all replicas must
-        give the same results and state, which finds a cache or a counter that survives a rollback.
-        A rejection must also keep the effects of earlier entries of its chunk. If replicas differ,
-        the report names the rejected command without which they agree.
+        A machine may accept or reject each of them, but must not raise. Afterwards all replicas
+        must give the same results and state, which finds a cache or a counter that survives a
+        rollback. A rejection must also keep the effects of earlier entries of its chunk.
 
-        A subclass of the key-value machine gets a sample of these commands in one history. A
-        `Machine` gets only the truncated and fixed ones.
+        A subclass of the key-value machine gets only a sample of these commands, and a `Machine`
+        gets no replaced fields.
         """
         commands = trial.strategy
         damaged = st.builds(_damage, commands, st.integers(0, 99), st.binary(max_size=2))

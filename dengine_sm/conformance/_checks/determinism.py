@@ -26,27 +26,13 @@ class DeterminismChecks:
     def test_det_1_replicas_agree(self, trial: Trial) -> None:
         """Compare a real node with a reference replica, under another hash seed and time zone.
 
-        The node runs in other processes, and the reference replica gets only its log entries.
-        Seeded histories mix commands with:
-
-        - reads, scans and queries, and up to a year between two entries;
-        - flushes, snapshots, purges and defragmentation, also during commands, and a snapshot that
-          fails on a full disk;
-        - cancelled calls, and entries that are prepared but never committed;
-        - restarts, kills, and a data directory that is copied, loses its state, or gets a name that
-          a URI, a glob or SQL must escape;
-        - restores in another directory, after the original is deleted, onto a log whose term is a
-          Unix time, as a shared log's is;
-        - 1,100 items (`standard`: up to 12,000), and values of 4 MiB (`standard`: 17 MiB) or the
-          key-value limit.
+        The node runs in other processes, and the reference replica gets only its log entries. The
+        node also meets reads, snapshots, purges, cancelled calls, kills, restores, large values,
+        long gaps in time, and a directory whose name a URI, a glob or SQL must escape.
 
         The check fails if a result, a read or a reproducible snapshot differs, if a call raises, or
-        if the node finds a state or a snapshot unusable. It then removes steps, and prints
-        the shortest history that still fails.
-
-        It also applies short histories under two other hash seeds (`standard`: four), to find
-        answers that follow the order of a set. For a `Machine`, it only replays a log in another
-        process.
+        if the node finds a state or a snapshot unusable. Other hash seeds find answers that follow
+        the order of a set. For a `Machine`, the check only replays a log in another process.
         """
         if not trial.logs_effects:
             live_beside_a_twin(trial)

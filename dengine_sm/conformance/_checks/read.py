@@ -30,14 +30,9 @@ class ReadChecks:
     def test_read_1_threads_see_whole_chunks(self, trial: Trial) -> None:
         """Read from threads while entries are applied; compare with the state at chunk ends.
 
-        Reads are paused at the function calls within them while chunks are applied. Chunks, a flush
-        and reads are paused in the same way while another thread reads. The files must not grow
-        because a thread has read once and then stays idle.
-
-        An engine gets every call from another thread, 32 concurrent views, and reads during writes
-        of 2,500 rows. A read is paused at its calls during a write or a flush, a write of up to
-        300 kB (`standard`: 5 MB) during reads, and a flush during both. No old value may stay in a
-        cache.
+        Reads, chunks and flushes are paused in the middle while the others run. This finds a torn
+        read, an old value that stays in a cache, and an engine that fails in another thread or with
+        many views. The files must not grow because a thread has read once and then stays idle.
         """
         run_on_engine(trial, operations.other_threads)
         run_on_engine(trial, races.paused_reads, races.paused_writes, races.paused_flushes)
@@ -54,9 +49,8 @@ class ReadChecks:
 
         The optional `get_many` must agree with `get`, also from threads.
 
-        An engine scans empty, inverted and random ranges, keys that extend each other at page
-        boundaries, and 1,200 adjacent deleted rows. Scans of one view are interleaved. Views are
-        held for 6 s and 2,100 writes (`standard`: 32 s and 11,000), while other checks run.
+        In an engine, this finds a scan that goes wrong at a page boundary, among deleted rows, in
+        an empty or inverted range, or beside another scan. It also finds a view that expires.
         """
         run_on_engine(trial, operations.ranges)
         if trial.findings:
@@ -163,10 +157,9 @@ class ReadChecks:
     def test_read_4_damage_is_never_read_as_data(self, trial: Trial) -> None:
         """Cut files short, and flip bits in keys and values; each read is right or raises.
 
-        After `stop`, bits are flipped in stored values and at 60 random places (`standard`: 400).
-        I/O also fails while the machine runs. Each read must raise `StorageError`, or show the
-        state at the machine's `last_applied()`. A machine on disk therefore needs checksums:
-        SQLite's `quick_check` does not cover values.
+        Bits are flipped after `stop`, and I/O also fails while the machine runs. Each read must
+        raise `StorageError`, or show the state at the machine's `last_applied()`. A machine on disk
+        therefore needs checksums: SQLite's `quick_check` does not cover values.
 
         An engine also meets lost connections and flipped bits while it is open. The files of a
         custom machine are not damaged while it runs, or after a kill.
@@ -211,10 +204,8 @@ class ReadChecks:
     def test_share_1_other_processes_read_whole_writes(self, trial: Trial) -> None:
         """Read beside writers that are busy, stopped and killed; kill a reader with a view.
 
-        Three threads hold views while another process writes, is stopped with `SIGSTOP`, is killed
-        and restarts. A reader closes after a killed writer, and a reader and a writer in one
-        process close in either order. The files must stop growing after a reader is killed, or a
-        view is closed or dropped.
+        A reader and a writer may close in either order, also in one process. The files must stop
+        growing after a reader is killed, or a view is closed or dropped.
         """
         shared_readers.shared_readers(trial)
 

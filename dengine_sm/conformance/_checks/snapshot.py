@@ -66,19 +66,13 @@ class SnapshotChecks:
     def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
         """Apply entries while a snapshot is written, and install it.
 
-        The snapshot's work in the event loop, in thread pools and in new threads is delayed while
-        one command is applied. That is repeated for each example and each kind of command, in
-        states where it has an effect, beside long texts, and among 1,100 items (`standard`: 2,600).
-        The work is also delayed during 1,100 chunks (`standard`: 2,600), new values for all items,
-        and a flush. `snapshot_metadata` must return the metadata that was recorded last.
+        This finds a snapshot that pins its state too late or shares objects with the live state,
+        and an engine's view that shows later writes. `snapshot_metadata` must return the metadata
+        that was recorded last.
 
         With `has_forkable_state`, entries are applied while a forked child waits to save. Its
         snapshot must not show them. The machine may keep no file, and `save` may change no
         attribute and no answer. Both are also tested after a `load`.
-
-        An engine gets each kind and size of write to each kind and size of row while a view is
-        open. It holds views of different ages across megabytes of writes and a flush, one of them
-        in the middle of a scan. It is also read after a view was closed in the middle of a scan.
         """
         run_on_engine(trial, past.each_write_beside_a_view, operations.old_views)
         if trial.findings:
@@ -119,36 +113,20 @@ class SnapshotChecks:
 
         Neither the source nor the machine that installs a snapshot may change its files, and the
         snapshot is deleted after the install. After `reset`, the state must be empty, also after a
-        restart, and accept a snapshot or a replay. The comparison is repeated with a large state,
-        and for up to 4 other commands that add items (`standard`: 8), with 1,100 items each
-        (`standard`: 2,600). The files may have any names in UTF-8, except the node's own:
-        `SNAPSHOT` and `SNAPSHOT.tmp`.
+        restart, and accept a snapshot or a replay. The files may have any names in UTF-8, except
+        the node's own: `SNAPSHOT` and `SNAPSHOT.tmp`.
 
-        **Limits.** Each collection also grows beyond the integer constants in your code, up to
-        20,000 (`standard`: 120,000), with unsorted names. After a reload, it gets as many items
-        again. A slow machine or large items get fewer, and a pass names each size limit that was
-        not reached. An exception that needs no reload is only a warning at these sizes.
+        **Reloads.** A custom machine must give the same answers after a snapshot or a restart, also
+        for values in another spelling, such as with leading zeros. Its objects may differ, because
+        a correct `save` may sort. But whatever a node would discard a snapshot for fails, even if
+        no answer differs.
 
-        **Reloads.** A custom machine is loaded into a second one in 120 states (`standard`: 960),
-        and a machine on disk is restarted as often. The check compares the Python objects of both,
-        including their types and the order of dicts and sets. A difference is no failure, because a
-        correct `save` may sort. The check probes such a state with the workload's commands and
-        reads, and fails only for a different answer or an exception. States without a visible
-        difference, such as those in SQLite, get an eighth of the probes. Further histories with
-        reloads take all names from a pool of four or five, so that the items relate to each other.
-
-        **The node's test.** A custom machine also gets the test by which a node discards a
-        snapshot: after each example, after each short history, and after an upgrade. Whatever a
-        node would discard there fails, even if no answer differs.
-
-        **Spellings.** In short histories with reloads, one command spells a value of the examples
-        differently: in another case, with leading zeros, with spaces around it, without its
-        punctuation, or as a text in place of a number. The machine may reject that command, or take
-        the value for the same name or for another one, but a reload must not change its answers.
+        **Limits.** Each collection grows beyond the integer constants in your code, and a pass
+        names each such limit that it has not reached. At these sizes, an exception that needs no
+        reload is only a warning.
 
         **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
-        is listed as not tested. Given a class, the check runs 100 histories of the commands that
-        this class accepts (`standard`: 400). The new code takes over each state in three ways: it
+        is listed as not tested. Given a class, the new code takes over its states in three ways: it
         replays the log with the old `Entry.format`, installs the old snapshot, and, if it is
         durable, starts on the old directory. The check fails if:
 
@@ -157,13 +135,11 @@ class SnapshotChecks:
           has shown too;
         - the replay rejects a command that was accepted, and so loses what the snapshot keeps.
 
-        Answers are split into the fields of JSON or CBOR, or into lines and words. An old part
-        corresponds to a new one if they map one to one over all histories, so names, order and
-        units may change. A part without a counterpart, such as a new timestamp or a value that is
-        computed from several old ones, is listed as not tested.
+        The names, order and units of an answer's parts may change. A part without a counterpart,
+        such as a new timestamp, is listed as not tested.
 
-        **Upgrades with `same_commands_as`.** The histories of a version that is listed there have
-        all commands, also new and rejected ones. The check fails if:
+        **Upgrades with `same_commands_as`.** For a version that is listed there, the check also
+        sends new and rejected commands, and fails if:
 
         - a result under the old `Entry.format` is not the old code's, apart from the reason of a
           rejection. Under the new format, any rule may change;
@@ -229,11 +205,10 @@ class SnapshotChecks:
     def test_snap_4_snapshots_take_bounded_memory(self, trial: Trial) -> None:
         """Measure the memory of a process that writes and installs a large state.
 
-        The snapshot has 24 MiB or more. If no item holds a text of 400 characters, the check
-        passes, and lists this part as not tested. An engine's scan of 30,000 rows must not load all
-        of them; pages of 10,000 rows pass. The check does not apply if, after a start, over half of
-        the state is in Python objects, as in a large cache. On free-threaded Python, the process
-        may use 32 MiB more.
+        An engine's scan may load pages of rows, but not all rows. If no item holds a long text, the
+        check passes, and lists this part as not tested. It does not apply if, after a start, over
+        half of the state is in Python objects, as in a large cache. On free-threaded Python, the
+        process may use 32 MiB more.
         """
         if not trial.subject.is_durable:
             not_bound("the machine keeps no state across a restart; see `survives`")

@@ -62,15 +62,14 @@ class StartChecks(HoldingFixtures):
 
     @check("START-2")
     def test_start_2_starts_and_stops_leak_nothing(self, trial: Trial) -> None:
-        """Start, apply and stop fifty times, some after a failed start; then test neighbours.
+        """Start, apply and stop many times, some after a failed start; then test neighbours.
 
-        Threads, descriptors, processes and temporary files are counted. While a count rises, the
-        check goes on for up to 150 restarts, because a library's pool may still be filling. A count
-        that then rises with each restart is a leak, and one that rises more slowly gets a warning.
+        This finds leaked threads, descriptors, processes and temporary files, also after an
+        engine's view is closed in the middle of a scan. A count that rises more slowly than once
+        for each restart gets only a warning, because a library's pool may still be filling.
 
         No file may be open after `stop`, even if another thread has read. Filling, resetting,
         rebuilding or destroying one state must leave its running and stopped neighbours unchanged.
-        An engine must leak nothing through 1,200 views that are closed in the middle of a scan.
         """
         with trial.case(trial.sample(60)) as case:
             directory = trial.directory() / "state"

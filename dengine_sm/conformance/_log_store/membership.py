@@ -23,8 +23,7 @@ patterns and queries.
 async def identity(trial: StoreTrial) -> None:
     """STORE-8: nodes that make a log at once, reopening, and a log that is missing.
 
-    Four nodes create one log at once, and a store is closed during a read. A missing log must not
-    be created for a known identity.
+    A store is also closed during a read. A missing log must not be created for a known identity.
     """
     first, *others = await trial.new_log(4)
     known = first.identity

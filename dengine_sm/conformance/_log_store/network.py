@@ -117,10 +117,9 @@ class _Writer:
 async def faults(trial: StoreTrial) -> None:
     """STORE-12: cuts of each kind while nodes write; then the held bytes arrive late.
 
-    Five nodes each connect through a TCP proxy. They meet a silent drop, a cut in each direction,
-    dead connections while new ones work, and a start during a drop. A cut lasts 5 s (`standard`: 20
-    s, `deep`: 60 s). Each node must write and read within 10 s of its end, and no command may be
-    lost or stored twice. The check needs the fixture `create_routed_store`.
+    The nodes connect through a TCP proxy, for which the check needs the fixture
+    `create_routed_store`. Each node must write and read within 10 s of a cut's end, and no command
+    may be lost or stored twice.
 
     The proxy holds bytes back without closing anything, and a connection that it has cut stays
     silent. Its kernel still acknowledges packets, as that of a hung pooler does, so TCP keepalives

@@ -26,20 +26,17 @@ _OVERHEAD_BYTES = 17 << 10
 async def nodes(trial: StoreTrial) -> None:
     """NODES: the life of a cluster, and each of its calls with a fault at each I/O operation.
 
-    Real nodes, each in its own process, follow a seeded history beside a reference replica. It has
-    writes, reads, races, large values, cancelled calls, snapshots, purges, restarts, kills and
-    empty disks.
+    Real nodes follow a seeded history with races, snapshots, purges, kills and empty disks, beside
+    a reference replica.
 
-    The check also lists the file, socket and `sqlite3` operations of each call, and repeats the
-    call with a fault at each: the process is killed, the operation fails, the call is cancelled, or
-    it pauses while a rival works. Every answer must stay true, and a retry must succeed.
-    `swap_manifest` also runs on a nearly full disk, where a write stores only a part. Except in
-    `quick`, an `append` also stalls for 6 s at its last operation, so that the store's own timeout
-    expires.
+    The check also repeats each call with a fault at a sample of its file, socket and `sqlite3`
+    operations: the process is killed, the operation fails, the call is cancelled, or it pauses
+    while a rival works. Every answer must stay true, and a retry must succeed. `swap_manifest` also
+    runs on a nearly full disk. Except in `quick`, an `append` also stalls for 6 s, so that the
+    store's own timeout expires.
 
-    `quick` samples 4 to 12 operations of a call, and `standard` 16 to 48. A call whose I/O is all
-    in a native driver gets no I/O errors. If forked processes do not share a store's logs, the
-    nodes run in one process, and these faults are not tested.
+    A call whose I/O is all in a native driver gets no I/O errors. If forked processes do not share
+    a store's logs, the nodes run in one process, and these faults are not tested.
     """
     (first,) = await trial.new_log(1)
     room_bytes = first.store.max_record_bytes - _OVERHEAD_BYTES, first.store.max_bytes / 16

@@ -111,9 +111,8 @@ def _same(what: str, expected: Sequence[Record], observed: Sequence[Record]) -> 
 async def order(trial: StoreTrial) -> None:
     """STORE-1: concurrent writers and readers, then unusual records, then reads from anywhere.
 
-    Four writers and two readers run at once, with cancelled reads. The check uses empty and largest
-    records, the smallest and largest keys, and keys that a float confuses. It also compares tags
-    and times.
+    The check cancels reads, and uses empty and largest records, the smallest and largest keys, and
+    keys that a float confuses. It also compares tags and times.
     """
     first, second, *writers = await trial.new_log(6)
     written: Written = {}

@@ -59,8 +59,7 @@ class _Effort:
 async def size(trial: StoreTrial) -> None:
     """SIZE: thousands of records and chunks, and a backlog of megabytes.
 
-    The check writes 1,300 records and chunks (`standard`: up to 10,300), with late duplicates, long
-    trims, and a backlog of 5 MiB.
+    The check includes late duplicates and long trims.
     """
     first, reader, *writers = await trial.new_log(6)
     await _records(trial, first, reader, writers)
