@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.kernel
+
 ROOT = Path(__file__).parents[1]
 BUDGET = json.loads((ROOT / "benchmarks/budget.json").read_text())
 REWRITE = "`python -m benchmarks.budget --write`"

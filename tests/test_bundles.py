@@ -12,6 +12,8 @@ import pytest
 
 import dengine_sm
 
+pytestmark = pytest.mark.kernel
+
 PROGRAM = """
 import subprocess, sys
 from dengine_sm import Machine, command, connect

@@ -14,6 +14,8 @@ from support.public_api import public_objects
 from dengine_sm import ClientError, NodeBuilder, NodeConfig, Rejected
 from dengine_sm.config import NodeSection
 
+pytestmark = pytest.mark.kernel
+
 PLAIN = {str, int, float, bool, dict, tuple, type(Path())}
 COPIES = {
     "copy": copy.copy,

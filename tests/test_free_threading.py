@@ -22,6 +22,8 @@ from dengine_sm._base.concurrency.threads import Worker
 from dengine_sm._base.system.platform import IS_FREE_THREADED
 from dengine_sm.storage._memory import MemoryEngine
 
+pytestmark = [pytest.mark.kernel, pytest.mark.free_threaded]
+
 free_threaded = pytest.mark.skipif(not IS_FREE_THREADED, reason="needs free-threaded Python")
 
 ACCOUNTS, THREADS, ROUNDS = 8, 12, 20 * EFFORT

@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from support.import_contracts import private_uses
 
+pytestmark = [pytest.mark.kernel, pytest.mark.newest_python]
+
 
 def python(code):
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -26,6 +26,8 @@ from support.variants import usually
 import dengine_sm
 from dengine_sm._base.installation import bundled_plugins
 
+pytestmark = pytest.mark.kernel
+
 ROOT = Path(__file__).parents[1]
 CORE, *PLUGINS = (
     tomllib.loads((folder / "pyproject.toml").read_text())["project"]

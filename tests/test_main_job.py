@@ -12,6 +12,8 @@ from contextlib import contextmanager
 import pytest
 from support.ports import free_port
 
+pytestmark = pytest.mark.kernel
+
 FINDER = """
 import sys
 

@@ -25,6 +25,8 @@ from dengine_sm.plugin_support import (
 )
 from dengine_sm.plugins import LocalServers, structure_options
 
+pytestmark = pytest.mark.kernel
+
 ROOT = Path(__file__).parents[1]
 DOOR = "dengine_sm._bundled"
 

@@ -11,6 +11,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+pytestmark = pytest.mark.kernel
+
 ROOT = Path(__file__).parents[1]
 LOCKS = ROOT / "requirements"
 

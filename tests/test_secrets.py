@@ -14,6 +14,8 @@ from dengine_sm import ConfigError, load_config, plugins
 from dengine_sm.config import LogSection, NodeConfig, ServerSection, parse_options
 from dengine_sm.config._structuring import structure
 
+pytestmark = pytest.mark.kernel
+
 SECRET = "hunter2-" * 15
 CONFIG = f"""
 [server]

@@ -7,6 +7,8 @@ import pytest
 
 import dengine_sm
 
+pytestmark = pytest.mark.kernel
+
 MOST_ENTRIES = 27
 TAUGHT = [
     "application",

@@ -14,6 +14,8 @@ import dengine_sm
 from dengine_sm import application
 from dengine_sm.conformance import Workload
 
+pytestmark = [pytest.mark.kernel, pytest.mark.newest_python]
+
 
 def problem_of(thing):
     try:

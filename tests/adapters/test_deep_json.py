@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 
 from dengine_sm import Rejected, reject_deep_json
 
+pytestmark = pytest.mark.newest_python
+
 ENCODINGS = [
     "utf-8",
     "utf-8-sig",

@@ -33,6 +33,8 @@ from dengine_sm._adapters.simple.boundary import read_as_author
 from dengine_sm._adapters.simple.definition import CONTRACT
 from dengine_sm.config import NodeSection
 
+pytestmark = pytest.mark.newest_python
+
 REFUSED = [
     *("apply_chunk", "generate_snapshot_data", "apply_snapshot_from_file", "handle_query"),
     *("settings_command", "limit_answers", "destroy_state", "users"),

@@ -34,6 +34,8 @@ from dengine_sm.application.text import json_of
 from dengine_sm.client import BlockingClient, Client
 from dengine_sm.server import NodeServer
 
+pytestmark = pytest.mark.one_python
+
 
 @dataclass
 class Order:

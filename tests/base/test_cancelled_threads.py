@@ -10,6 +10,8 @@ import pytest
 from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm.snapshots import write_blocks
 
+pytestmark = pytest.mark.free_threaded
+
 
 def failing_call(_path, wait):
     def fail():

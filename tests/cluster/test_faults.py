@@ -42,11 +42,15 @@ def run_faults(workload, log, kinds):
     assert dict.fromkeys(kinds, 1) == json.loads(finished.stdout)["faults"]
 
 
+def marked_run(workload, log):
+    marks = [pytest.mark.exhaustive] if (workload, log) in REPEATS else []
+    if log == "peers":
+        marks.append(pytest.mark.newer_etcd)
+    return pytest.param(workload, log, marks=marks)
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("workload", "log"),
-    [pytest.param(*one, marks=[pytest.mark.exhaustive] * (one in REPEATS)) for one in FAULTS],
-)
+@pytest.mark.parametrize(("workload", "log"), [marked_run(*one) for one in FAULTS])
 def test_what_clients_are_told_holds_while_things_fail(workload, log):
     run_faults(workload, log, FAULTS[workload, log].split())
 
@@ -60,6 +64,7 @@ def test_a_full_disk_of_a_peer_loses_nothing_and_heals_when_it_has_space():
 
 
 @pytest.mark.slow
+@pytest.mark.newer_etcd
 @pytest.mark.timeout(600)
 def test_peers_recover_from_network_faults_without_waiting_for_tcp(tmp_path):
     skip_without_servers("peers")

@@ -13,6 +13,8 @@ from cluster.namespaces import ISOLATED, why_unavailable
 from support.effort import EFFORT
 from support.logs import skip_without_servers
 
+pytestmark = pytest.mark.waiting
+
 LOGS = ["postgres"] if EFFORT == 1 else ["postgres", "etcd", "nats", "peers"]
 """The kit's check of STORE-12 also cuts each log's connections, with a proxy."""
 RECOVERY_S = 30

@@ -42,7 +42,11 @@ from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.kv import Put, encode_command
 from dengine_sm.server import Access, NodeServer
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
+    pytest.mark.newest_python,
+    pytest.mark.free_threaded,
+]
 
 TOKEN = "a-token-that-is-long-enough"
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.full_exit]
+pytestmark = [pytest.mark.slow, pytest.mark.full_exit, pytest.mark.free_threaded]
 
 PROGRAM = """
 import asyncio, gc, os, threading

@@ -10,6 +10,8 @@ from containers.pods import Pods
 from support.effort import EFFORT
 from support.ports import reserved_ports
 
+pytestmark = pytest.mark.waiting
+
 
 @pytest.fixture
 def reader(tmp_path):

@@ -24,6 +24,8 @@ from support.variants import checks
 from dengine_sm import CorruptionError, Entry, QueryError, SnapshotMetadata
 from dengine_sm.client import BlockingClient
 
+pytestmark = pytest.mark.free_threaded
+
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-search"
 MODULE = PLUGIN / "dengine_sm_search.py"

@@ -42,6 +42,8 @@ from dengine_sm.kv._state import PURGE_KEY
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._memory import MemoryEngine
 
+pytestmark = pytest.mark.free_threaded
+
 FIRST_PAGE = Range(b"k/", b"k0", limit=10)
 SECOND_PAGE = Range(b"k/009\0", b"k0", limit=10)
 

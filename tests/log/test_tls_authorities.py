@@ -16,6 +16,8 @@ from dengine_sm.config import NodeSection, ServerSection
 from dengine_sm.plugin_support import TlsFiles
 from dengine_sm.server import Access, NodeServer
 
+pytestmark = pytest.mark.newest_python
+
 
 def without_extensions(authority):
     """Return an authority's certificate without a key usage, as `openssl req -x509` makes it."""

@@ -26,6 +26,8 @@ from dengine_sm.kv import KeyValueStateMachine, Put, encode_command
 from dengine_sm.node._commands.remedy import Remedy
 from dengine_sm.storage._store import StoredEngine
 
+pytestmark = pytest.mark.free_threaded
+
 LARGE = b"too much"
 
 

@@ -53,6 +53,7 @@ def test_a_log_of_63291a5_opens_whole(reader, case):
         reader.assert_whole(case, url)
 
 
+@pytest.mark.newer_etcd
 @pytest.mark.parametrize("kind", usually(MEMBERS, "stopped", "founding", "damaged"))
 def test_the_peers_of_63291a5_open_whole(reader, kind):
     skip_without_servers("peers")

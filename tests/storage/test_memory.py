@@ -8,6 +8,8 @@ from dengine_sm.kv import MemoryEngine
 from dengine_sm.storage import _memory
 from dengine_sm.storage import _sorting as sorting
 
+pytestmark = pytest.mark.free_threaded
+
 
 @pytest.fixture
 def engine(tmp_path, monkeypatch):

@@ -26,7 +26,7 @@ from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import Member, Place
 from dengine_sm.plugin_support import log_options
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
 
 GUIDE = Path(__file__).parents[3] / "docs/operate/peers.md"
 

@@ -20,6 +20,8 @@ from support.probes import probe
 from dengine_sm import ConfigError
 from dengine_sm.plugin_support import log_options
 
+pytestmark = pytest.mark.newer_etcd
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to others")
 
 

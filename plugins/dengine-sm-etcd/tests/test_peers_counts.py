@@ -10,6 +10,8 @@ from peers_model import THREE, greeting_of
 
 from dengine_sm.files import read_file, write_file
 
+pytestmark = pytest.mark.newer_etcd
+
 
 def told_by(disk, **counts):
     return greeting_of(Record(host=disk, disk_id=disk), THREE, counts=counts)

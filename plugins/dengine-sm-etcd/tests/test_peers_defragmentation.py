@@ -22,6 +22,8 @@ from support.polling import until_async
 from dengine_sm._rpc import Channel, RpcError, Status
 from dengine_sm._rpc.etcd import pb
 
+pytestmark = pytest.mark.newer_etcd
+
 MIB = 1 << 20
 MOSTLY_FREE = FileView(
     etcd_version="3.5.23", size_bytes=80 * MIB, in_use_bytes=32 * MIB, free_disk_bytes=1024 * MIB

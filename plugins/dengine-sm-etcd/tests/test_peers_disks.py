@@ -14,6 +14,8 @@ from support.polling import until
 
 from dengine_sm._rpc.etcd import pb
 
+pytestmark = pytest.mark.newer_etcd
+
 
 def count_of(peers, number, known_to):
     disk_id = record_of(peers, number).disk_id

@@ -26,7 +26,7 @@ from dengine_sm.config import LogSection
 from dengine_sm.errors import DEngineError
 from dengine_sm.kv import Put, encode_command
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
 
 
 def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority(peers):

@@ -13,7 +13,7 @@ from support.peers import skip_without_etcd
 
 ROOT = Path(__file__).parents[3]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
 
 
 @pytest.fixture

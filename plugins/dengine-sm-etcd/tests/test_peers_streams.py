@@ -28,6 +28,8 @@ from support.polling import until
 from dengine_sm import ConfigError
 from dengine_sm.plugin_support import log_options
 
+pytestmark = pytest.mark.newer_etcd
+
 HOSTS = "a:9379", "b:9379", "c:9379"
 A, B, C = HOSTS
 IPS = {B: ["fd00::2", "10.0.0.2"], C: ["10.0.0.3"]}

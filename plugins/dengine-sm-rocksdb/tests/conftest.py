@@ -14,3 +14,8 @@ def binding_module(request, monkeypatch) -> ModuleType:
     monkeypatch.setattr("dengine_sm_rocksdb.Database", module.Database)
     monkeypatch.setattr("dengine_sm_rocksdb.Cursor", module.Cursor)
     return module
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Mark the tests of this folder for `make test-python`."""
+    item.add_marker(pytest.mark.newest_python)

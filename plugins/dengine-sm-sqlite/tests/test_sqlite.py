@@ -15,6 +15,8 @@ from dengine_sm_sqlite import SQLiteEngine, SQLiteOptions
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError, PluginError
 
+pytestmark = pytest.mark.free_threaded
+
 ROWS = {b"%03d" % i: b"new" * 100 for i in range(300)}
 
 

@@ -18,7 +18,7 @@ from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.errors import CorruptionError
 from dengine_sm.kv import KeyValueStateMachine
 
-pytestmark = pytest.mark.every_python
+pytestmark = [pytest.mark.every_python, pytest.mark.newest_python, pytest.mark.free_threaded]
 
 PROGRAM = """
 import asyncio, atexit, os, sys, time

@@ -20,6 +20,8 @@ from support.variants import usually
 
 from dengine_sm import Machine, Rejected, Table, command, query, table
 
+pytestmark = pytest.mark.free_threaded
+
 SEEDS = EFFORT
 
 

@@ -20,6 +20,8 @@ from dengine_sm import Machine, Rejected, Table, UniqueViolation, command, query
 from dengine_sm.application._model.scope import Scope
 from dengine_sm.storage._overlay import Overlay
 
+pytestmark = pytest.mark.free_threaded
+
 
 class Person(BaseModel):
     email: str = ""

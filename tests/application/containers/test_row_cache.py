@@ -11,6 +11,8 @@ import pytest
 from dengine_sm import Machine, Table, command, query
 from dengine_sm.application._containers import layout
 
+pytestmark = pytest.mark.free_threaded
+
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
 
 

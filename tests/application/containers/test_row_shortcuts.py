@@ -20,6 +20,8 @@ from dengine_sm.application._types import records
 from dengine_sm.application._types.sort_keys import plain_tuple_key, sort_key
 from dengine_sm.application._types.values import type_of
 
+pytestmark = pytest.mark.free_threaded
+
 
 class Level(IntEnum):
     LOW = 1

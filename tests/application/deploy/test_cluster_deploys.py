@@ -29,7 +29,7 @@ from dengine_sm.client import Client
 from dengine_sm.node._session import until_deployed
 from dengine_sm.server import NodeServer
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_python]
 in_virtual_time = pytest.mark.usefixtures("virtual_time")
 
 

@@ -14,6 +14,8 @@ from support.shops import Code
 
 from dengine_sm import connect_async
 
+pytestmark = pytest.mark.one_python
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))

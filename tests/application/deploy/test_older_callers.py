@@ -13,6 +13,8 @@ from dengine_sm.application._model.operations import result_of
 from dengine_sm.client import Client
 from dengine_sm.server import NodeServer
 
+pytestmark = pytest.mark.one_python
+
 TAKE = """
     @command
     def take(self, code: str, user: User) -> None:

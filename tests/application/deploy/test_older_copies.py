@@ -11,6 +11,8 @@ from support.variants import spread
 from dengine_sm import CommandFailed
 from dengine_sm.application._types import copies
 
+pytestmark = pytest.mark.one_python
+
 SHOP = """
 import attrs, pydantic
 

@@ -23,6 +23,8 @@ from support.variants import spread
 from dengine_sm import CommandFailed, ManualClock
 from dengine_sm.application._model import tasks
 
+pytestmark = pytest.mark.one_python
+
 BODY = "dataclasses.dataclass\nclass User:"
 KINDS = {
     "dataclass": [],

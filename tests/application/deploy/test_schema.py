@@ -12,6 +12,8 @@ from support.applications import node_of, program, rows_of
 from dengine_sm.application import SchemaError
 from dengine_sm.application._containers.layout import ITEMS
 
+pytestmark = pytest.mark.one_python
+
 TYPES = """
 from attrs.validators import gt
 

@@ -27,7 +27,7 @@ from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import build_as
 from dengine_sm.node._role import Role
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 COUPONS = "visits: int = 0", "visits: int = 0; coupons: int = 0"
 NO_COUPONS = "(Machine", "(Machine, dropped=['coupons']"

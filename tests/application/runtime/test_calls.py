@@ -41,6 +41,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.server import NodeServer
 
+pytestmark = pytest.mark.free_threaded
+
 
 @attrs.frozen
 class Charge:

@@ -35,6 +35,8 @@ from dengine_sm.errors import (
     StorageError,
 )
 
+pytestmark = pytest.mark.free_threaded
+
 
 async def test_state_survives_restarts_with_and_without_a_snapshot(tmp_path: Path) -> None:
     async with builder(Inventory, tmp_path).build() as node:

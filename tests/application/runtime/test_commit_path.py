@@ -8,6 +8,8 @@ from support.applications import node_of
 from dengine_sm import Machine, command
 from dengine_sm.application._runtime import effects, executor
 
+pytestmark = pytest.mark.free_threaded
+
 events = []
 
 

@@ -15,7 +15,7 @@ from dengine_sm import DEngineError, Rejected
 from dengine_sm.application._deploy.row_check import RowCheck
 from dengine_sm.application.failures import SchemaError
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ from conformance.command_lines import run
 from dengine_sm.conformance._search.never_ran import never_ran, summary_lines
 from dengine_sm.conformance._subject.probes import Probes
 
+pytestmark = pytest.mark.free_threaded
+
 COUNTER = """
 import os, time
 from dengine_sm import Rejected, SimpleStateMachine

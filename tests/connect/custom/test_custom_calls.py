@@ -33,6 +33,8 @@ from dengine_sm.errors import UnsupportedError
 from dengine_sm.node._internal import core_of
 from dengine_sm.server._calls import Calls
 
+pytestmark = pytest.mark.free_threaded
+
 
 @pytest.fixture
 def gated():

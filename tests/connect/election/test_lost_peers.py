@@ -5,10 +5,13 @@ import gc
 import socket
 from functools import partial
 
+import pytest
 from support.polling import until_async
 
 from dengine_sm._connect.election.fingerprint import CodeFingerprint
 from dengine_sm._connect.election.peers import Peers
+
+pytestmark = pytest.mark.free_threaded
 
 
 async def test_a_standby_worker_that_has_left_before_its_greeting_is_not_logged():

@@ -27,6 +27,8 @@ from dengine_sm.client import Client
 from dengine_sm.config import NodeSection, ServerSection, StateMachineSection
 from dengine_sm.server import NodeServer
 
+pytestmark = pytest.mark.free_threaded
+
 SITE = site(more="import threading")
 NAMES = vars(sys.modules[SITE.__module__])
 PRIMARY = """

@@ -16,6 +16,8 @@ from support.shared_nodes import Cluster
 
 from dengine_sm import connect, connect_async, sandbox
 
+pytestmark = pytest.mark.free_threaded
+
 BILLING = """
 import decimal
 from dengine_sm import SimpleStateMachine, after_commit, every, task

@@ -56,7 +56,10 @@ class Billing(Machine):
 RECORD = "billing.execute(Billing.record, 'secret')"
 
 # In a reference cycle, Python may finalize the coroutine before the node can close it.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
+    pytest.mark.free_threaded,
+]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from support.ports import free_port
 
 from dengine_sm import connect
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.newest_python, pytest.mark.free_threaded]
 
 BY_ITSELF = "by itself, while commands wait"
 PREAMBLE = """

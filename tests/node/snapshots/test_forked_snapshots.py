@@ -31,7 +31,7 @@ from dengine_sm.node._internal import core_of
 from dengine_sm.node._snapshots import child, forked
 from dengine_sm.snapshots import SnapshotStore
 
-pytestmark = pytest.mark.every_python
+pytestmark = [pytest.mark.every_python, pytest.mark.newest_python, pytest.mark.free_threaded]
 
 FIVE = [b"add"] * 5
 BY_ITSELF = "by itself, while commands wait, because "
