@@ -6,19 +6,28 @@
 `plugins/stores.py`. In CI, a check may end at the expected finding, and a few broken machines are
 left to a longer run.
 
-`python tests/conformance/matrix.py --alone [PLUGIN ...]` tests that each plugin of `ALONE` fails
-exactly one check, and that this check passes without the part that is listed. DET-1 and NODES may
-fail too. Those plugins cover hostile commands, traces, size, time, neighbours and optional methods.
+`--stages KIND ...` prints the rows of the kit's table that a subject of those kinds gets, as in
+`--stages four_methods` or `--stages built_in engine`. Each row begins with the name of its stage.
+
+`--alone [PLUGIN ...]` tests that each plugin of `ALONE` fails exactly one check, and that this
+check passes without the stage that is listed. DET-1 and NODES may fail too.
+
+`--alone PLUGIN --without STAGE` tests the same for any stage. The plugin is a broken one of these
+tests, an installed backend, or MODULE:CLASS; `--command` and `--query` give it examples.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
+import os
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, suppress
+from functools import partial, reduce
+from operator import or_
 from pathlib import Path
 from unittest import mock
 
@@ -35,62 +44,121 @@ from conformance.plugins import (  # noqa: E402 - found by the line above
 )
 from conformance.plugins.broken import BANKS, BROKEN, broken_subject, careful_bank_subject  # noqa: E402
 
+from dengine_sm.conformance import _stages  # noqa: E402
 from dengine_sm.conformance._engine import long_views  # noqa: E402
-from dengine_sm.conformance._harness.findings import CLAUSES, STORE_CLAUSES  # noqa: E402
+from dengine_sm.conformance._harness.findings import (  # noqa: E402
+    CLAUSES,
+    MACHINE_PROMISES,
+    STORE_CLAUSES,
+)
 from dengine_sm.conformance._harness.fork_server import ForkServer  # noqa: E402
 from dengine_sm.conformance._log_store.subject import StoreSubject  # noqa: E402
 from dengine_sm.conformance._log_store.suite import CHECKS as STORE_CHECKS  # noqa: E402
 from dengine_sm.conformance._log_store.trial import StoreTrial  # noqa: E402
-from dengine_sm.conformance._subject.subject import Subject  # noqa: E402
+from dengine_sm.conformance._machine_class import class_subject, machine_tests_of  # noqa: E402
+from dengine_sm.conformance._stages import NEEDS, STAGES, Kind, NotBound, Stage  # noqa: E402
+from dengine_sm.conformance._subject.subject import EXAMPLES_VARIABLE, Subject  # noqa: E402
 from dengine_sm.conformance._subject.trial import Trial  # noqa: E402
 from dengine_sm.conformance._suite import CHECKS  # noqa: E402
+from dengine_sm.conformance.test_backend import _backend_subject  # noqa: E402
 
 CELL, LEFT, TOP = 17, 250, 62
 
 ALONE = {
-    "RestartsWithNoNan": ("APPLY-5", "_checks.hostile_commands.attack_each_field"),
-    "RollsBackTheWholeChunk": ("APPLY-5", "_checks.hostile_commands.attack_within_chunks"),
-    "StaysAbortedAfterAnOverdraft": ("APPLY-5", "_checks.hostile_commands.look_for_traces"),
-    "AuditsCommandsAsJson": ("APPLY-5", "_checks.hostile_commands.attack_at_once"),
-    "LosesAnAccountWhenItCompacts": ("APPLY-4", "_checks.size_checks.cut_a_long_log"),
-    "SnapshotsTheFirstPageOnly": ("SNAP-2", "_checks.size_checks.renew_a_large_state"),
-    "SnapshotsOnePageOfSavings": ("SNAP-2", "_checks.size_checks.other_growths"),
-    "FlushesNoMoreAfterManyChunks": ("CRASH-2", "_checks.size_checks.kill_after_many_chunks"),
-    "LoadsAllFilesForASnapshot": ("SNAP-4", None),
-    "ResetsByPrefix": ("START-2", "_checks.isolation.machines"),
-    "InOrderOfArrival": ("SNAP-3", "_checks.optional_methods.reproducible_snapshots"),
-    "SortsTheKeys": ("READ-2", "_checks.optional_methods.several_keys"),
-    "DestroysFilesByPrefix": ("START-2", "_checks.isolation.engines"),
-    "RenewsViewsAfterFiveSeconds": ("READ-2", "_engine.operations.held_views"),
-    "KeepsFewOldRows": ("APPLY-4", "_engine.operations.large_writes"),
-    "CachesAFailedBulkWrite": ("CRASH-4", "_engine.faults.failing_writes"),
-    "SharesAStaleState": ("SHARE-1", None),
-    "SharesTornViews": ("SHARE-1", None),
-    "DeletesTheLogAsTheLastReader": ("SHARE-1", None),
-    "KeepsKeysIn32Bits": ("STORE-1", None),
-    "StripsLineEnds": ("STORE-1", None),
-    "IgnoresTheCaseOfNodes": ("STORE-9", None),
-    "NeverWaits": ("STORE-10", None),
-    "TrimsByPrefix": ("STORE-11", None),
-    "RemembersAThousandKeys": ("SIZE", None),
+    "RestartsWithNoNan": "APPLY-5/attack_each_field",
+    "RollsBackTheWholeChunk": "APPLY-5/attack_within_chunks",
+    "StaysAbortedAfterAnOverdraft": "APPLY-5/look_for_traces",
+    "AuditsCommandsAsJson": "APPLY-5/attack_at_once",
+    "LosesAnAccountWhenItCompacts": "APPLY-4/cut_a_long_log",
+    "SnapshotsTheFirstPageOnly": "SNAP-2/renew_a_large_state",
+    "SnapshotsOnePageOfSavings": "SNAP-2/renew_other_collections",
+    "FlushesNoMoreAfterManyChunks": "CRASH-2/kill_after_many_chunks",
+    "LoadsAllFilesForASnapshot": "SNAP-4",
+    "ResetsByPrefix": "START-2/machines",
+    "InOrderOfArrival": "SNAP-3/compare_replicas",
+    "SortsTheKeys": "READ-2/several_keys",
+    "DestroysFilesByPrefix": "START-2/engines",
+    "RenewsViewsAfterFiveSeconds": "READ-2/held_views",
+    "KeepsFewOldRows": "APPLY-4/large_writes",
+    "CachesAFailedBulkWrite": "CRASH-4/failing_writes",
+    "SharesAStaleState": "SHARE-1",
+    "SharesTornViews": "SHARE-1",
+    "DeletesTheLogAsTheLastReader": "SHARE-1",
+    "KeepsKeysIn32Bits": "STORE-1",
+    "StripsLineEnds": "STORE-1",
+    "IgnoresTheCaseOfNodes": "STORE-9",
+    "NeverWaits": "STORE-10",
+    "TrimsByPrefix": "STORE-11",
+    "RemembersAThousandKeys": "SIZE",
 }
-"""Plugins with the only check that fails, and the function in it that finds the mistake."""
+"""Plugins with the only stage that finds their mistake, or the only clause whose check does."""
+
+
+def name_of(stage: Stage) -> str:
+    """Return the name of a row of the table, such as `APPLY-5/look_for_traces`."""
+    run = stage.run.func if isinstance(stage.run, partial) else stage.run
+    return f"{stage.clause}/{run if isinstance(run, str) else run.__name__}"
+
+
+STAGE_NAMED = {name_of(stage): stage for stage in STAGES if not isinstance(stage.run, NotBound)}
+
+
+def switched_off(name: str) -> AbstractContextManager[object]:
+    """Return a context manager within which the table lacks one stage."""
+    others = [stage for stage in STAGES if stage is not STAGE_NAMED[name]]
+    return mock.patch.object(_stages, "STAGES", others)
+
+
+def table_for(kinds: Kind) -> Iterator[str]:
+    """Yield a line for each row of the table that a subject of `kinds` may get."""
+    skipped_clause = None
+    for stage in STAGES:
+        if not stage.kinds & kinds or stage.clause == skipped_clause:
+            continue
+
+        conditions = []
+        if stage.clause in NEEDS:
+            conditions.append(f"survives {NEEDS[stage.clause].name}")
+        if stage.only_if is _stages._has_no_engine:
+            if Kind.ENGINE in kinds:
+                continue
+        elif stage.only_if:
+            conditions.append(stage.only_if.__name__.lstrip("_"))
+
+        is_skip = isinstance(stage.run, NotBound)
+        row = f"{stage.clause} is skipped: {stage.run.reason}" if is_skip else name_of(stage)
+        yield f"{row:44}  if it {' and '.join(conditions)}" if conditions else row
+        if is_skip and not conditions:
+            skipped_clause = stage.clause
 
 
 def subject_named(name: str) -> Subject:
-    """Return a broken machine, or a key-value machine on a broken engine."""
+    """Return a broken machine, a machine on a broken engine, MODULE:CLASS or a backend."""
     if name in BROKEN:
         return broken_subject(name)
     if name in BANKS:
         return careful_bank_subject(name)
     if hasattr(broken_engines, name):
         return engines.subject_of(getattr(broken_engines, name))
-    return broken_tallies.subject_of(getattr(broken_tallies, name))
+    if hasattr(broken_tallies, name):
+        return broken_tallies.subject_of(getattr(broken_tallies, name))
+    return class_subject(name, {}) if ":" in name else _backend_subject(name, {})
+
+
+def checks_of(name: str) -> Mapping[str, Callable[[Trial], object]]:
+    """Return the checks that a plugin gets, by the first column of the table."""
+    checks = {clause: partial(CHECKS[clause], None) for clause in CLAUSES}
+    if ":" in name and (tests := machine_tests_of(name)):
+        methods = (getattr(tests(), member) for member in dir(tests) if member.startswith("test"))
+        by_promise = {method.clause: method for method in methods if hasattr(method, "clause")}
+        checks |= {clause: by_promise[promise] for clause, promise in MACHINE_PROMISES.items()}
+    return checks
 
 
 def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield each clause whose check fails, with its first finding."""
     subject = subject_named(name)
+    checks = checks_of(name)
     assert subject.load is not None
     with ExitStack() as stack:
         server = stack.enter_context(
@@ -112,7 +180,7 @@ def machine_failures(name: str, clauses: Iterable[str]) -> Iterator[tuple[str, s
             trial = new_trial()
             long_views._started[trial] = holding
             with suppress(pytest.skip.Exception, pytest.fail.Exception):
-                CHECKS[clause](None, trial)
+                checks[clause](trial)
             if trial.findings:
                 yield clause, next(iter(trial.findings))
 
@@ -133,17 +201,19 @@ def blamed(name: str) -> list[str]:
     return found
 
 
-def is_found_alone(name: str) -> bool:
-    """Print the checks that fail; tell whether only the expected part finds the mistake."""
-    clause, part = ALONE[name]
-    found = [*(store_failures(name) if name in stores.BROKEN else machine_failures(name, CLAUSES))]
-    found = [one for one in found if one[0] not in ("DET-1", "NODES")]  # most mistakes fail them
-    if part:
-        with mock.patch(f"dengine_sm.conformance.{part}"):
-            without = machine_failures(name, [clause])
-            found += [(f"{clause} without {part}", what) for _, what in without]
+def is_found_alone(name: str, finder: str) -> bool:
+    """Print the checks that fail; tell whether only `finder`, a stage or a clause, fails."""
+    clause = finder.partition("/")[0]
+    is_store = name in stores.BROKEN
+    failures = store_failures(name) if is_store else machine_failures(name, checks_of(name))
+    tolerated = {"DET-1", "NODES"} - {clause}  # most mistakes fail them
+    found = [one for one in failures if one[0] not in tolerated]
+    if finder != clause:
+        with switched_off(finder):
+            found += [(f"without {finder}", what) for _, what in machine_failures(name, [clause])]
+
     is_alone = [one for one, _ in found] == [clause]
-    print(f"{name}: {'ok' if is_alone else f'expected only {clause}'}", flush=True)
+    print(f"{name}: {'ok' if is_alone else f'expected only {finder}'}", flush=True)
     for one, what in found:
         print(f"  {one}: {what}", flush=True)
     return is_alone
@@ -184,11 +254,35 @@ def picture(rows: dict[str, list[str]]) -> Iterator[str]:
 
 
 def main() -> None:
-    """Draw the picture, or test the plugins of `ALONE`."""
-    parser = argparse.ArgumentParser()
+    """Draw the picture, print the table of stages, or test what a stage finds alone."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--stages", nargs="+", type=str.upper, choices=Kind.__members__)
     parser.add_argument("--alone", nargs="*", metavar="PLUGIN")
-    if (names := parser.parse_args().alone) is not None:
-        sys.exit(not all([*map(is_found_alone, names or ALONE)]))
+    parser.add_argument("--without", metavar="STAGE")
+    parser.add_argument("--command", action="append", default=[])
+    parser.add_argument("--query", action="append", default=[])
+    arguments = parser.parse_args()
+
+    if arguments.stages:
+        print(*table_for(reduce(or_, (Kind[kind] for kind in arguments.stages))), sep="\n")
+        return
+
+    if arguments.without is not None:
+        if arguments.without not in STAGE_NAMED:
+            parser.error(f"no stage is named {arguments.without!r}; --stages lists them")
+        if not arguments.alone or stores.BROKEN.keys() & arguments.alone:
+            parser.error("--without needs --alone with a state machine or an engine")
+    elif unknown := [name for name in arguments.alone or () if name not in ALONE]:
+        parser.error(f"ALONE lacks {', '.join(unknown)}; name a stage with --without")
+
+    if arguments.alone is not None:
+        os.environ[EXAMPLES_VARIABLE] = json.dumps([arguments.command, arguments.query])
+        names = arguments.alone or ALONE
+        verdicts = [is_found_alone(name, arguments.without or ALONE[name]) for name in names]
+        sys.exit(not all(verdicts))
+
     with ProcessPoolExecutor(2) as pool:
         rows = dict(zip(BROKEN, pool.map(blamed, BROKEN), strict=True))
     (ROOT / "docs" / "conformance-matrix.svg").write_text("\n".join(picture(rows)))

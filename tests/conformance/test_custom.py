@@ -39,7 +39,7 @@ def test_forgetting_a_last_chunk_without_effect_loses_no_write(tmp_path, fork_se
     subject = bank_subject("FlushesOnlyAfterAChange")
 
     def kill(trial):
-        crash._crash_after_each_ending(trial, subject.survives, [True])
+        crash.crash_after_each_ending(trial, subject.survives, [True])
 
     assert after(kill, subject, tmp_path, server=fork_server) == ([], [])
 

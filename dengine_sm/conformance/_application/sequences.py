@@ -60,6 +60,7 @@ from dengine_sm.conformance._commands.times import (
 )
 from dengine_sm.conformance._harness.findings import Finding, describe_error, shown
 from dengine_sm.conformance._harness.shrinking import shortened
+from dengine_sm.conformance._stages import run_stages
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.tally import Tally
 from dengine_sm.conformance._subject.trial import MOST_FINDINGS, Case, Trial, draw
@@ -176,8 +177,10 @@ class Search:
 
     def run(self) -> None:
         """Run random sequences, then small worlds; report each failure with a short sequence."""
-        self._run_sequences()
-        self._run_worlds()
+        clause = "INVARIANTS" if self._invariants else "COMMANDS"
+        run_stages(
+            self._trial, clause, random_sequences=self._run_sequences, small_worlds=self._run_worlds
+        )
         self._trial.note_reach("states", len(self.tally.states) + self._states)
 
     def _run_sequences(self) -> None:

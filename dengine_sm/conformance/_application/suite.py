@@ -25,11 +25,11 @@ from dengine_sm.conformance._application.arguments import (
 )
 from dengine_sm.conformance._application.history import changes
 from dengine_sm.conformance._application.sequences import Search
-from dengine_sm.conformance._checks.determinism import DeterminismChecks
-from dengine_sm.conformance._checks.snapshot import SnapshotChecks
+from dengine_sm.conformance._clauses import ClauseChecks
 from dengine_sm.conformance._faults.nondeterminism import NondeterminismDetector
 from dengine_sm.conformance._harness.findings import MACHINE_PROMISES, differ
 from dengine_sm.conformance._harness.skips import not_bound
+from dengine_sm.conformance._stages import run_stages
 from dengine_sm.conformance._subject.effect_log import EffectLog
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Case, Trial, check
@@ -135,54 +135,61 @@ class MachineTests(Fixtures):
             not_bound("there are no invariants")
         Search(trial, self.machine, self.strategies, invariants).run()
 
-    test_a_new_process_agrees = DeterminismChecks.test_det_1_replicas_agree
-    test_applying_looks_at_the_log_alone = (
-        DeterminismChecks.test_det_2_applying_looks_at_the_log_alone
-    )
+    test_a_new_process_agrees = ClauseChecks.test_det_1_replicas_agree
+    test_applying_looks_at_the_log_alone = ClauseChecks.test_det_2_applying_looks_at_the_log_alone
     test_a_snapshot_and_the_rest_give_the_whole = (
-        SnapshotChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
+        ClauseChecks.test_snap_2_a_snapshot_and_the_rest_give_the_whole
     )
 
     @check(MACHINE_PROMISES["UPGRADE"])
     def test_an_upgrade_converts_the_state(self, trial: Trial) -> None:
         """Run commands of each earlier version, go to the newest one, and read every field."""
-        *earlier, newest = self.machine.versions.values()
-        if not earlier:
+        if len(self.machine.versions) == 1:
             not_bound("there is one version")
-
-        detector = NondeterminismDetector(trial.directory())
-
-        def run(case: Case) -> None:
-            before = case.open()
-            with closing(trial.subject.open(trial.directory())) as after:
-                for chunk in case.chunks:
-                    before.apply(chunk)
-                    after.apply(chunk)
-                case.history.append(f"the upgrade to {newest.__name__}")
-                with closing(EffectLog(after, trial.directory())) as reference:
-                    reference.evaluate(attrs.evolve(case.log[-1], data=b""))
-                after.state()
-            _expect_pure_converters(case, before.machine.machine, newest, detector)
-
-        for old in earlier:
-            old_trial = copy.copy(trial)  # shares the findings
-            old_trial.workload = machine_workload(old, self.strategies)
-            create = functools.partial(Application, old)
-            old_trial.subject = Subject(create, trial.subject.survives, old_trial.workload)
-            with trial.probes.inserted():
-                old_trial.explore(run)
+        stage = functools.partial(_upgrade_each_version, self, trial)
+        run_stages(trial, "UPGRADE", upgrade_each_version=stage)
 
     @check(MACHINE_PROMISES["HISTORIES"])
     def test_recorded_results_stay(self, trial: Trial) -> None:
         """Run the calls of recorded histories again, and compare with the recorded outcomes."""
         if not self.histories:
             not_bound("there are no histories")
-        for path in self.histories:
-            with trial.case() as case, trial.probes.inserted():
-                for entry, expected, observed in changes(self.machine, path):
-                    call = "the last state" if entry is None else _describe(entry.data)
-                    case.history = [f"entry {entry.index}: {call}"] if entry else []
-                    case.expect(f"{call.partition('(')[0]} in {path}", expected, observed)
+        stage = functools.partial(_replay_recorded_calls, self, trial)
+        run_stages(trial, "HISTORIES", replay_recorded_calls=stage)
+
+
+def _upgrade_each_version(tests: MachineTests, trial: Trial) -> None:
+    *earlier, newest = tests.machine.versions.values()
+    detector = NondeterminismDetector(trial.directory())
+
+    def run(case: Case) -> None:
+        before = case.open()
+        with closing(trial.subject.open(trial.directory())) as after:
+            for chunk in case.chunks:
+                before.apply(chunk)
+                after.apply(chunk)
+            case.history.append(f"the upgrade to {newest.__name__}")
+            with closing(EffectLog(after, trial.directory())) as reference:
+                reference.evaluate(attrs.evolve(case.log[-1], data=b""))
+            after.state()
+        _expect_pure_converters(case, before.machine.machine, newest, detector)
+
+    for old in earlier:
+        old_trial = copy.copy(trial)  # shares the findings
+        old_trial.workload = machine_workload(old, tests.strategies)
+        create = functools.partial(Application, old)
+        old_trial.subject = Subject(create, trial.subject.survives, old_trial.workload)
+        with trial.probes.inserted():
+            old_trial.explore(run)
+
+
+def _replay_recorded_calls(tests: MachineTests, trial: Trial) -> None:
+    for path in tests.histories:
+        with trial.case() as case, trial.probes.inserted():
+            for entry, expected, observed in changes(tests.machine, path):
+                call = "the last state" if entry is None else _describe(entry.data)
+                case.history = [f"entry {entry.index}: {call}"] if entry else []
+                case.expect(f"{call.partition('(')[0]} in {path}", expected, observed)
 
 
 def _expect_pure_converters(

@@ -1,1 +1,1 @@
-"""The checks, a file for each group of clauses."""
+"""The stages of the checks. `_stages.py` says which clause and which subject gets each."""

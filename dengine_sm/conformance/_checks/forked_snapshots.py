@@ -28,7 +28,7 @@ _MOST_ITEMS = 2000
 
 def check_declaration(trial: Trial) -> None:
     """Test a machine that declares `has_forkable_state`: when it is new, and after a `load`."""
-    if trial.findings or not is_forkable(trial.unstarted):
+    if not is_forkable(trial.unstarted):
         return
     if not IS_LINUX:
         trial.partly_tested("a save in a forked child", "run the kit on Linux")

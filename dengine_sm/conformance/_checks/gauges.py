@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from dengine_sm._adapters.capabilities import is_reproducible
+from dengine_sm._adapters.capabilities import Capabilities, is_reproducible
 from dengine_sm._adapters.gauges import MOST_GAUGES, gauges_in
 from dengine_sm.conformance._harness.findings import Sides
+from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._subject.driver import Driver
 from dengine_sm.conformance._subject.large_states import large_sample
 from dengine_sm.conformance._subject.observers import log_to_observe, observe
@@ -19,6 +20,9 @@ _SIDES = Sides(_QUIET, "a machine that is asked for its metrics")
 
 def check_gauges(trial: Trial) -> None:
     """Run the parts of READ-6 until one has a finding; the shortest histories come first."""
+    if Capabilities.of(trial.unstarted, "").prometheus_metrics is None:
+        not_bound("the machine has no prometheus_metrics that fits SupportsMetrics")
+
     trial.explore(_change_nothing)
     if not trial.findings:
         trial.attempt(_change_nothing, log_to_observe(trial))

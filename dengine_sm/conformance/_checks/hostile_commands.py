@@ -130,9 +130,6 @@ def attack_within_chunks(trial: Trial) -> None:
 
     The rollback of a hostile command must keep the effects of the valid commands in its chunk.
     """
-    if trial.findings:
-        return
-
     examples = trial.examples[:100]
     mutants = [mutant for example in examples for mutant in mutants_of(example.field)] or FIXED
     count = trial.if_fast(trial.effort(150, 1500, 30_000))

@@ -12,24 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from dengine_sm._adapters.capabilities import is_reproducible
-from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm._base.system.platform import IS_FREE_THREADED
 from dengine_sm._base.system.processes import anonymous_memory
-from dengine_sm.conformance._checks import (
-    busy_snapshots,
-    each_command,
-    forked_snapshots,
-    optional_methods,
-    reloads,
-    size_checks,
-    small_methods,
-    trial_installs,
-    upgrades,
-)
+from dengine_sm.conformance._checks.optional_methods import reproducible_snapshots
 from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._engine import operations, past
-from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._harness.findings import describe_error, require
 from dengine_sm.conformance._harness.fork_server import Process, open_files
 from dengine_sm.conformance._harness.skips import not_bound
@@ -47,7 +34,7 @@ from dengine_sm.conformance._subject.large_states import (
 )
 from dengine_sm.conformance._subject.long_logs import affordable
 from dengine_sm.conformance._subject.subject import Subject, engine_of
-from dengine_sm.conformance._subject.trial import Case, Trial, check
+from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import LogId, SnapshotMetadata
 from dengine_sm.entries import EntryBlock
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine, Put, encode_command
@@ -59,245 +46,141 @@ _FILL_BUDGET_S = 4.0
 _LONG_TEXT = "let Workload.grow store a text of 400 characters, if an item can hold one"
 
 
-class SnapshotChecks:
-    """The checks of SNAP-1 to SNAP-5."""
+def apply_meanwhile(case: Case) -> None:
+    """Apply the second half of the log while a snapshot of the first half is written."""
+    driver = case.open(applied=case.chunks[: case.half])
+    directory = case.trial.directory() / "snapshot"
+    metadata = driver.snapshot(directory, case.chunks[case.half :])
+    if not has_its_checksum(case, metadata, directory):
+        return
+    other = case.open(name="another machine")
+    other.install(metadata, directory)
+    case.expect_state("the installed state", other, metadata.last_included)
+    blame_the_snapshot(case, metadata.last_included.index)
 
-    @check("SNAP-1")
-    def test_snap_1_a_snapshot_holds_the_state_at_its_label(self, trial: Trial) -> None:
-        """Apply entries while a snapshot is written, and install it.
 
-        This finds a snapshot that pins its state too late or shares objects with the live state,
-        and an engine's view that shows later writes. `snapshot_metadata` must return the metadata
-        that was recorded last.
+def apply_beside_a_large_state(trial: Trial) -> None:
+    """Apply entries while a snapshot of a large state is written."""
+    # The views of an engine have been tested on larger states already.
+    count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
+    large = large_sample(trial, affordable(trial, count))
+    trial.attempt(apply_meanwhile, [*large, *trial.sample(50)], [*trial.sample(100), *large])
 
-        With `has_forkable_state`, entries are applied while a forked child waits to save. Its
-        snapshot must not show them. The machine may keep no file, and `save` may change no
-        attribute and no answer. Both are also tested after a `load`.
-        """
-        run_on_engine(trial, past.each_write_beside_a_view, operations.old_views)
-        if trial.findings:
-            return
 
-        trial.attempt(small_methods.expect_snapshot_metadata, trial.sample(50))
+def expire_after_an_install(trial: Trial) -> None:
+    """Let a key expire after a snapshot, which random histories may never do."""
+    expiring = encode_command(Put(b"a", b"1", 10))
+    trial.attempt(install_and_go_on, [[(expiring, 0)], [(b"", 1000)]])
 
-        def run(case: Case) -> None:
-            driver = case.open(applied=case.chunks[: case.half])
-            directory = trial.directory() / "snapshot"
-            metadata = driver.snapshot(directory, case.chunks[case.half :])
-            if not has_its_checksum(case, metadata, directory):
-                return
-            other = case.open(name="another machine")
-            other.install(metadata, directory)
-            case.expect_state("the installed state", other, metadata.last_included)
-            blame_the_snapshot(case, metadata.last_included.index)
 
-        trial.explore(run)
-        forked_snapshots.check_declaration(trial)
-        # For an engine or a `Machine`, this library's own code writes the snapshots, either between
-        # two chunks or from a view of the engine. So fewer tests are needed.
-        is_ours = trial.is_only_an_engine or trial.logs_effects
-        if not (trial.findings or is_ours or isinstance(trial.unstarted, Adapter)):
-            each_command.snapshot_before_each_command(trial)
+def compare_with_memory_engine(case: Case) -> None:
+    """Expect the snapshot that `MemoryEngine` gives, and install that one."""
+    driver = case.open(applied=case.chunks)
+    installed = case.open(name="another machine")
+    reference = Driver(KeyValueStateMachine(case.trial.directory(), MemoryEngine(Path())), {})
+    reference.start()
+    reference.apply_all(case.chunks)
+    metadata, directory = case.snapshot(reference)
+    reference.close()
+    expected = _contents(directory)
+    case.expect("files of the snapshot", expected, _contents(case.snapshot(driver)[1]))
+    installed.install(metadata, directory)
+    case.expect_state("the state from the other engine", installed, metadata.last_included)
+    observed = _contents(case.snapshot(installed)[1])
+    case.expect("files of a snapshot after the install", expected, observed)
 
-        # The views of an engine have been tested on larger states already.
-        count = trial.effort(200 if trial.is_only_an_engine else 1000, 3000, 50_000)
-        large = large_sample(trial, affordable(trial, count))
-        if not trial.findings:
-            trial.attempt(run, [*large, *trial.sample(50)], [*trial.sample(100), *large])
-        if not (trial.findings or is_ours):
-            busy_snapshots.snapshot_under_load(trial)
 
-    @check("SNAP-2")
-    def test_snap_2_a_snapshot_and_the_rest_give_the_whole(self, trial: Trial) -> None:
-        """Install a snapshot, also of an earlier version; apply more entries; compare the states.
+def compare_replicas(trial: Trial) -> None:
+    """Compare the snapshots of a custom machine's replicas, if it declares them reproducible."""
+    if not is_reproducible(trial.unstarted):
+        not_bound("the machine does not declare has_reproducible_snapshots")
+    reproducible_snapshots(trial)
 
-        Neither the source nor the machine that installs a snapshot may change its files, and the
-        snapshot is deleted after the install. After `reset`, the state must be empty, also after a
-        restart, and accept a snapshot or a replay. The files may have any names in UTF-8, except
-        the node's own: `SNAPSHOT` and `SNAPSHOT.tmp`.
 
-        **Reloads.** A custom machine must give the same answers after a snapshot or a restart, also
-        for values in another spelling, such as with leading zeros. Its objects may differ, because
-        a correct `save` may sort. But whatever a node would discard a snapshot for fails, even if
-        no answer differs.
+def measure_memory(trial: Trial) -> None:
+    """Measure the memory of processes that write and install a snapshot of a large state."""
+    if (items := _large_items(trial)) is None:
+        what = "the memory for a snapshot of a large state"
+        trial.partly_tested(what, _LONG_TEXT if growth_of(trial) else REMEDY)
+        return
 
-        **Limits.** Each collection grows beyond the integer constants in your code, and a pass
-        names each such limit that it has not reached. At these sizes, an exception that needs no
-        reload is only a warning.
+    growth, item_bytes = items
+    size = trial.effort(24, 64, 512) << 20
+    count = size // item_bytes
+    # If the full state takes too long to build, nothing is measured. A copy of a smaller state
+    # could not be told from the machine's ordinary buffers.
+    if not trial.has_engine and affordable(trial, count, _FILL_BUDGET_S) < count:
+        what = f"the memory for a snapshot of {count:,} items, which take too long to add"
+        trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
+        return
 
-        **Upgrades.** Each of `readable_formats` is tested with its entry in `earlier_versions`, or
-        is listed as not tested. Given a class, the new code takes over its states in three ways: it
-        replays the log with the old `Entry.format`, installs the old snapshot, and, if it is
-        durable, starts on the old directory. The check fails if:
+    with trial.case() as case:
+        directory = trial.directory()
+        first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
+        # The workload's `grow` may be a lambda, which cannot be pickled. With None, the other
+        # process takes `grow` from its own copy of the workload.
+        command = None if trial.workload.grow else growth.command
+        process = trial.spawn(_fill, directory, first, command, count, item_bytes)
+        # Allow as much growth as applying has caused, because a snapshot fills the same buffers
+        # of the engine.
+        most = _growth(process) + size * 2 // 3
+        process = trial.spawn(_copy, directory, trial.directory())
+        if next(process) > size // 2:
+            not_bound("after a start, over half of the state is in memory anyway")
 
-        - a call raises, or the upgraded state answers differently after its next snapshot;
-        - the upgraded state differs from the replay in a part of an answer that the earlier version
-          has shown too;
-        - the replay rejects a command that was accepted, and so loses what the snapshot keeps.
+        # Allow for the rows that an engine's scan loads at once, although with such large rows
+        # that page may be most of the state. `scan_in_bounded_memory` tests the engine's
+        # paging with small rows.
+        page = next(process)
+        most += 2 * page
 
-        The names, order and units of an answer's parts may change. A part without a counterpart,
-        such as a new timestamp, is listed as not tested.
+        # Free-threaded Python reuses freed memory late, by an amount that varies between runs.
+        if IS_FREE_THREADED:
+            most += 32 << 20
 
-        **Upgrades with `same_commands_as`.** For a version that is listed there, the check also
-        sends new and rejected commands, and fails if:
+        for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
+            used = _growth(process)
+            if used > most:
+                expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
+                case.expect(f"memory for {call}()", expected, f"{used >> 20} MiB")
 
-        - a result under the old `Entry.format` is not the old code's, apart from the reason of a
-          rejection. Under the new format, any rule may change;
-        - the three ways differ in any answer, before or after the switch to the new format, or in a
-          reproducible snapshot;
-        - a load of the old snapshot gives other answers under another hash seed, or uses a clock,
-          randomness or the environment to convert it.
+        # The allowance for buffers could hide a copy of the state, so Python objects are
+        # measured too. Two pages are allowed, because the background check after a start reads
+        # a page of its own.
+        if (peak := next(process)) > size * 2 // 3 + 2 * page:
+            expected = f"well below the state's {size >> 20} MiB"
+            case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
 
-        A query may change, so a read that differs from the old code's in all three ways gets only a
-        warning. Without `same_commands_as`, one host converts for all, and may draw random values.
 
-        Given only a snapshot, the check fails if a call raises, if the state is empty, or if the
-        next snapshot changes it. With `same_commands_as`, it also compares the loads.
-        """
-        trial.explore(_install_and_go_on)
-        if not (trial.findings or trial.is_only_an_engine or trial.logs_effects):
-            reloads.reload_and_probe(trial)
-        upgrades.check_readable_formats(trial)
-        trial.attempt(small_methods.expect_reset, trial.sample(40))
-        # The large state is skipped after a finding, since a short history is easier to understand.
-        if not trial.findings and not trial.is_only_an_engine:
-            size_checks.renew_a_large_state(trial)
-        # This comes last, because a wrong answer shows an author more than a lost attribute does.
-        if not trial.findings:
-            trial_installs.try_short_histories(trial)
-        # Random histories may have no key that expires after the snapshot, so add one.
-        if trial.is_key_value:
-            expiring = encode_command(Put(b"a", b"1", 10))
-            trial.attempt(_install_and_go_on, [[(expiring, 0)], [(b"", 1000)]])
+def fail_snapshots(trial: Trial) -> None:
+    """Expect cancelled, unwritable and damaged snapshots to change nothing."""
 
-    @check("SNAP-3")
-    def test_snap_3_equal_states_give_identical_bytes(self, trial: Trial) -> None:
-        """Compare snapshots with those of `MemoryEngine`, and install a snapshot of that engine.
-
-        For a custom machine with `has_reproducible_snapshots`, the checksums must be equal after
-        other chunks, a restart and an install, and in another process.
-        """
-        if not trial.is_key_value:
-            # If the machine cannot be constructed, the check goes on to report that.
-            if trial.unstarted is not None and not is_reproducible(trial.unstarted):
-                not_bound("the machine does not declare has_reproducible_snapshots")
-            optional_methods.reproducible_snapshots(trial)
-            return
-
-        def run(case: Case) -> None:
-            driver = case.open(applied=case.chunks)
-            installed = case.open(name="another machine")
-            reference = Driver(KeyValueStateMachine(trial.directory(), MemoryEngine(Path())), {})
-            reference.start()
-            reference.apply_all(case.chunks)
-            metadata, directory = case.snapshot(reference)
-            reference.close()
-            expected = _contents(directory)
-            case.expect("files of the snapshot", expected, _contents(case.snapshot(driver)[1]))
-            installed.install(metadata, directory)
-            case.expect_state("the state from the other engine", installed, metadata.last_included)
-            observed = _contents(case.snapshot(installed)[1])
-            case.expect("files of a snapshot after the install", expected, observed)
-
-        trial.explore(run)
-
-    @check("SNAP-4")
-    def test_snap_4_snapshots_take_bounded_memory(self, trial: Trial) -> None:
-        """Measure the memory of a process that writes and installs a large state.
-
-        An engine's scan may load pages of rows, but not all rows. If no item holds a long text, the
-        check passes, and lists this part as not tested. It does not apply if, after a start, over
-        half of the state is in Python objects, as in a large cache. On free-threaded Python, the
-        process may use 32 MiB more.
-        """
-        if not trial.subject.is_durable:
-            not_bound("the machine keeps no state across a restart; see `survives`")
-
-        if (items := _large_items(trial)) is None:
-            what = "the memory for a snapshot of a large state"
-            trial.partly_tested(what, _LONG_TEXT if growth_of(trial) else REMEDY)
-            engine_faults.scan_in_bounded_memory(trial)
-            return
-
-        growth, item_bytes = items
-        size = trial.effort(24, 64, 512) << 20
-        count = size // item_bytes
-        # If the full state takes too long to build, nothing is measured. A copy of a smaller state
-        # could not be told from the machine's ordinary buffers.
-        if not trial.has_engine and affordable(trial, count, _FILL_BUDGET_S) < count:
-            what = f"the memory for a snapshot of {count:,} items, which take too long to add"
-            trial.partly_tested(what, "let Workload.grow store a longer text, or speed up commands")
-            return
-
-        with trial.case() as case:
+    def run(case: Case) -> None:
+        driver = case.open(applied=case.chunks)
+        last = driver.last_applied()
+        for number in range(trial.effort(6, 50, 500)):
             directory = trial.directory()
-            first = Case(trial, trial.with_settings(at_once(growth.earlier))).chunks
-            # The workload's `grow` may be a lambda, which cannot be pickled. With None, the other
-            # process takes `grow` from its own copy of the workload.
-            command = None if trial.workload.grow else growth.command
-            process = trial.spawn(_fill, directory, first, command, count, item_bytes)
-            # Allow as much growth as applying has caused, because a snapshot fills the same buffers
-            # of the engine.
-            most = _growth(process) + size * 2 // 3
-            process = trial.spawn(_copy, directory, trial.directory())
-            if next(process) > size // 2:
-                not_bound("after a start, over half of the state is in memory anyway")
+            case.history = [f"generate_snapshot_data(at {last}), cancelled"]
+            error = driver.run(_cancel(driver.machine, directory, number * 0.0003))
+            case.expect("error of a cancelled snapshot", "", error)
+            case.expect("files open after a cancelled snapshot", [], open_files(directory))
+            shutil.rmtree(directory)
 
-            # Allow for the rows that an engine's scan loads at once, although with such large rows
-            # that page may be most of the state. `scan_in_bounded_memory` below tests the engine's
-            # paging with small rows.
-            page = next(process)
-            most += 2 * page
+        driver.note("generate_snapshot_data(into a missing directory)")
+        writing = driver.machine.generate_snapshot_data(directory, last)
+        case.expect("a snapshot into a missing directory", "an error", _error(driver, writing))
+        case.expect_state("the state after failed snapshots", driver, last)
+        metadata = driver.snapshot(directory)
+        for path in directory.iterdir():
+            path.write_bytes(b"nonsense")
 
-            # Free-threaded Python reuses freed memory late, by an amount that varies between runs.
-            if IS_FREE_THREADED:
-                most += 32 << 20
+        other = case.open(name="another machine")
+        installing = other.machine.apply_snapshot_from_file(metadata, directory)
+        case.expect("installing a damaged snapshot", "an error", _error(other, installing))
+        case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
 
-            for call in ("generate_snapshot_data", "apply_snapshot_from_file"):
-                used = _growth(process)
-                if used > most:
-                    expected = f"at most {most >> 20} MiB for a state of {size >> 20} MiB"
-                    case.expect(f"memory for {call}()", expected, f"{used >> 20} MiB")
-
-            # The allowance for buffers could hide a copy of the state, so Python objects are
-            # measured too. Two pages are allowed, because the background check after a start reads
-            # a page of its own.
-            if (peak := next(process)) > size * 2 // 3 + 2 * page:
-                expected = f"well below the state's {size >> 20} MiB"
-                case.expect("Python objects to read all rows", expected, f"{peak >> 20} MiB")
-
-        engine_faults.scan_in_bounded_memory(trial)
-
-    @check("SNAP-5")
-    def test_snap_5_a_failed_snapshot_changes_nothing(self, trial: Trial) -> None:
-        """Cancel snapshots, write one into a missing directory, and install a damaged one."""
-
-        def run(case: Case) -> None:
-            driver = case.open(applied=case.chunks)
-            last = driver.last_applied()
-            for number in range(trial.effort(6, 50, 500)):
-                directory = trial.directory()
-                case.history = [f"generate_snapshot_data(at {last}), cancelled"]
-                error = driver.run(_cancel(driver.machine, directory, number * 0.0003))
-                case.expect("error of a cancelled snapshot", "", error)
-                case.expect("files open after a cancelled snapshot", [], open_files(directory))
-                shutil.rmtree(directory)
-
-            driver.note("generate_snapshot_data(into a missing directory)")
-            writing = driver.machine.generate_snapshot_data(directory, last)
-            case.expect("a snapshot into a missing directory", "an error", _error(driver, writing))
-            case.expect_state("the state after failed snapshots", driver, last)
-            metadata = driver.snapshot(directory)
-            for path in directory.iterdir():
-                path.write_bytes(b"nonsense")
-
-            other = case.open(name="another machine")
-            installing = other.machine.apply_snapshot_from_file(metadata, directory)
-            case.expect("installing a damaged snapshot", "an error", _error(other, installing))
-            case.expect("last_applied() after that", LogId.ZERO, other.last_applied())
-
-        count = trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
-        trial.attempt(run, large_sample(trial, affordable(trial, trial.if_fast(count))))
+    count = trial.effort(1200 if trial.is_only_an_engine else 3000, 12_000, 120_000)
+    trial.attempt(run, large_sample(trial, affordable(trial, trial.if_fast(count))))
 
 
 def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) -> bool:
@@ -310,7 +193,7 @@ def has_its_checksum(case: Case, metadata: SnapshotMetadata, directory: Path) ->
     return is_right
 
 
-def _install_and_go_on(case: Case) -> None:
+def install_and_go_on(case: Case) -> None:
     """Install a snapshot from the middle of the log, apply the rest, and compare the state.
 
     No machine may change the snapshot's files, or need them after the install.
@@ -370,12 +253,10 @@ def _large_items(trial: Trial) -> tuple[Growth, int] | None:
     """Return a way to add items to the state, and the size of a long text that an item can hold.
 
     Return None if the state cannot grow, or if no item holds any size in `_ITEM_BYTES`. The check
-    is skipped if the state is declared to be bounded, or if the machine's log holds effects.
+    is skipped if the state is declared to be bounded.
     """
     if trial.workload.is_bounded:
         not_bound("the state is declared to be bounded")
-    if trial.logs_effects:
-        not_bound("the machine logs effects; a backend's own run tests its engine")
     if growth := growth_of(trial):
         for size in _ITEM_BYTES:
             # A snapshot may compress the text, but not to half.

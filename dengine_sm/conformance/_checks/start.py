@@ -15,13 +15,10 @@ from typing import Any
 import attrs
 
 from dengine_sm._base.system.processes import held_resources
-from dengine_sm.conformance._checks import isolation
-from dengine_sm.conformance._engine import faults as engine_faults
-from dengine_sm.conformance._engine.long_views import HoldingFixtures
 from dengine_sm.conformance._harness.findings import describe_error
 from dengine_sm.conformance._harness.fork_server import open_files
 from dengine_sm.conformance._subject.subject import Subject
-from dengine_sm.conformance._subject.trial import Trial, check
+from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.contract import Entry, SnapshotMetadata, Survives
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import NotRunningError, StorageError
@@ -36,89 +33,70 @@ not run out of descriptors.
 """
 
 
-class StartChecks(HoldingFixtures):
-    """The checks of START-1 to START-3."""
+def construct(trial: Trial) -> None:
+    """Compare a directory's files before and after a machine is constructed on it."""
+    declared = declared_survives(type(trial.unstarted))
+    tested = trial.subject.survives
+    if [*Survives].index(declared) > [*Survives].index(tested):
+        trial.warn(
+            f"the class declares that its state survives {declared.value}, which is not tested",
+            f"set survives = Survives.{declared.name} in its Backend or test class too",
+        )
 
-    @check("START-1")
-    def test_start_1_construction_touches_no_file(self, trial: Trial) -> None:
-        """Construct machines on a new and on a used directory; no file may change or stay open."""
-        declared = declared_survives(type(trial.unstarted))
-        tested = trial.subject.survives
-        if [*Survives].index(declared) > [*Survives].index(tested):
+    used = trial.directory()
+    with trial.case(trial.sample(20)) as case:
+        case.open(used, applied=case.chunks).stop()
+        for name, directory in (("a new", trial.directory()), ("a used", used)):
+            before = _files(directory), open_files(directory)
+            machine = case.open(directory, start=False).machine
+            after = _files(directory), open_files(directory)
+            case.expect(f"files and descriptors in {name} directory", before, after)
+            case.expect("is_running() before start()", False, machine.is_running())
+
+
+def restart_many_times(trial: Trial) -> None:
+    """Count the resources that a process holds while its machine starts and stops."""
+    with trial.case(trial.sample(60)) as case:
+        directory = trial.directory() / "state"
+        directory.mkdir()
+        held: list[Counter[str]] = []
+        refusal = ""
+        case.history = ["repeat: start, apply a chunk, read in another thread, and stop"]
+        for call, expected, observed in trial.spawn(_live, directory, case.chunks):
+            if call == "held":
+                held.append(observed)
+            elif call == "refused":
+                refusal = observed
+            else:
+                case.expect(call, expected, observed)
+
+        if refusal:
             trial.warn(
-                f"the class declares that its state survives {declared.value}, which is not tested",
-                f"set survives = Survives.{declared.name} in its Backend or test class too",
+                f"if its directory cannot be opened, start raises {refusal}",
+                "raise StorageError, as dengine_sm.files.storage_errors does",
             )
 
-        used = trial.directory()
-        with trial.case(trial.sample(20)) as case:
-            case.open(used, applied=case.chunks).stop()
-            for name, directory in (("a new", trial.directory()), ("a used", used)):
-                before = _files(directory), open_files(directory)
-                machine = case.open(directory, start=False).machine
-                after = _files(directory), open_files(directory)
-                case.expect(f"files and descriptors in {name} directory", before, after)
-                case.expect("is_running() before start()", False, machine.is_running())
-
-    @check("START-2")
-    def test_start_2_starts_and_stops_leak_nothing(self, trial: Trial) -> None:
-        """Start, apply and stop many times, some after a failed start; then test neighbours.
-
-        This finds leaked threads, descriptors, processes and temporary files, also after an
-        engine's view is closed in the middle of a scan. A count that rises more slowly than once
-        for each restart gets only a warning, because a library's pool may still be filling.
-
-        No file may be open after `stop`, even if another thread has read. Filling, resetting,
-        rebuilding or destroying one state must leave its running and stopped neighbours unchanged.
-        """
-        with trial.case(trial.sample(60)) as case:
-            directory = trial.directory() / "state"
-            directory.mkdir()
-            held: list[Counter[str]] = []
-            refusal = ""
-            case.history = ["repeat: start, apply a chunk, read in another thread, and stop"]
-            for call, expected, observed in trial.spawn(_live, directory, case.chunks):
-                if call == "held":
-                    held.append(observed)
-                elif call == "refused":
-                    refusal = observed
-                else:
-                    case.expect(call, expected, observed)
-
-            if refusal:
+        for kind in _rising(held):
+            more = held[-1][kind] - held[-2][kind]
+            what = f"{_INTERVAL} more starts and stops"
+            if more >= _INTERVAL * 0.8:  # other threads may end meanwhile
+                case.expect(f"{kind} after {what}", "no more", f"{more} more")
+            else:
                 trial.warn(
-                    f"if its directory cannot be opened, start raises {refusal}",
-                    "raise StorageError, as dengine_sm.files.storage_errors does",
+                    f"the process holds {more} more {kind} after {what}",
+                    "release them in stop, unless they belong to a pool that has a limit",
                 )
 
-            for kind in _rising(held):
-                more = held[-1][kind] - held[-2][kind]
-                what = f"{_INTERVAL} more starts and stops"
-                if more >= _INTERVAL * 0.8:  # other threads may end meanwhile
-                    case.expect(f"{kind} after {what}", "no more", f"{more} more")
-                else:
-                    trial.warn(
-                        f"the process holds {more} more {kind} after {what}",
-                        "release them in stop, unless they belong to a pool that has a limit",
-                    )
 
-        if not trial.is_only_an_engine:
-            isolation.machines(trial)
-
-        if trial.has_engine:
-            isolation.engines(trial)
-            engine_faults.leak_views(trial)
-
-    @check("START-3")
-    def test_start_3_a_stopped_machine_refuses(self, trial: Trial) -> None:
-        """Make every call before `start` and after `stop`; each must raise `NotRunningError`."""
-        with trial.case(trial.sample(10)) as case:
-            (chunk, *_) = case.chunks
-            for call, observed in trial.spawn(_use_while_stopped, trial.directory(), chunk):
-                case.history = []
-                if observed:
-                    case.expect(call, "NotRunningError", observed)
-                case.history = [call]  # the finding names this call if the process dies
+def call_while_stopped(trial: Trial) -> None:
+    """Expect `NotRunningError` of every call before `start` and after `stop`."""
+    with trial.case(trial.sample(10)) as case:
+        (chunk, *_) = case.chunks
+        for call, observed in trial.spawn(_use_while_stopped, trial.directory(), chunk):
+            case.history = []
+            if observed:
+                case.expect(call, "NotRunningError", observed)
+            case.history = [call]  # the finding names this call if the process dies
 
 
 def _files(directory: Path) -> dict[str, tuple[int, int]]:

@@ -114,7 +114,6 @@ def held_views(trial: Trial, engine: ModelledEngine) -> None:
     except ProcessFailedError:
         # Repeat the test here, since the process may have failed only because a fixture has
         # restarted the database server.
-        engine.write(dict.fromkeys(engine.rows))
         list(hold(engine, *_effort(trial)))
 
 

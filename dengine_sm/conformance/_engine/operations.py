@@ -91,10 +91,8 @@ def run_on_engine(trial: Trial, *runs: Callable[[Trial, ModelledEngine], None]) 
     If a run has failed after reading in other threads, it is repeated in a single thread. If it
     fails again, that simpler finding is reported. Otherwise the first finding is reported, with a
     remark that it needs two threads.
-
-    Nothing is done if the machine has no engine, or if the trial has a finding already.
     """
-    for run in runs if trial.has_engine and not trial.findings else ():
+    for run in runs:
         random_state = trial.rng.getstate()
         if findings := _attempt(trial, partial(run, trial))[:1]:
             if any(isinstance(line, Meanwhile) for line in findings[0].history):
@@ -114,7 +112,8 @@ def in_engine_terms(trial: Trial, finding: Finding) -> Finding:
     since it names the wrong row. Otherwise a finding of a CRASH clause gets a history that names
     the engine's methods in place of the machine's. Any other finding is returned unchanged.
     """
-    run_on_engine(trial, many_writes, edges, old_views, large_writes, large_values, ranges)
+    runs = many_writes, edges, old_views, large_writes, large_values, ranges, held_views
+    run_on_engine(trial, *runs)
     if trial.findings:
         return attrs.evolve(trial.findings.popitem()[1], clause=finding.clause)
 
@@ -378,7 +377,7 @@ def _longest_key(trial: Trial, engine: Engine) -> int:
 
 
 def ranges(trial: Trial, engine: ModelledEngine) -> None:
-    """Scan an engine's ranges of every kind, also across deleted rows and in long-held views.
+    """Scan an engine's ranges of every kind, also across deleted rows.
 
     One scan is interleaved with other reads of its view.
     """
@@ -408,8 +407,6 @@ def ranges(trial: Trial, engine: ModelledEngine) -> None:
             compare_next(700)
             view.get([rng.choice(keys)])
             view.scan(b"a", b"b")
-
-    held_views(trial, engine)
 
 
 def old_views(trial: Trial, engine: ModelledEngine) -> None:

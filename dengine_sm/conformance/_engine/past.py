@@ -7,11 +7,12 @@ these files after further writes. A mistake in that merge shows only in rows wit
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from itertools import cycle, islice, product
 from random import Random
 
+from dengine_sm.conformance._engine.operations import run_on_engine
 from dengine_sm.conformance._engine.writes import FEW_KEYS, longest_value, writes_of_every_size
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.storage._model import MOST_KEYS, Changes, MismatchError, ModelledEngine, brief
@@ -36,24 +37,24 @@ They cover every order of up to three changes, where True is a deletion and Fals
 """
 
 
-def runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
-    """Return variants of the test `above_an_old_state`, as many as the trial's profile allows.
+def change_old_rows(trial: Trial) -> None:
+    """Run variants of the test `above_an_old_state`, as many as the trial's profile allows.
 
     They differ in their numbers of rows and writes, and in their restarts. An engine may merge its
-    files after a number of bytes, of rows or of writes, and a restart may reset that count. The
-    list is empty if the machine has no engine.
+    files after a number of bytes, of rows or of writes, and a restart may reset that count.
     """
     sizes = [(4000, 2, False), (4000, 2, True), (1600, 150, False), (12_000, 4, True)]
     sizes += [(32_000, 8, False), (300_000, 100, True)]
-    return [
+    runs = [
         partial(
             above_an_old_state,
             rows=max(trial.if_fast(rows), 1600),
             writes=trial.if_fast(writes),
             restarts=restarts,
         )
-        for rows, writes, restarts in sizes[: trial.effort(1, 5, 6) if trial.has_engine else 0]
+        for rows, writes, restarts in sizes[: trial.effort(1, 5, 6)]
     ]
+    run_on_engine(trial, *runs)
 
 
 def above_an_old_state(
@@ -106,14 +107,15 @@ def above_an_old_state(
             changed_rows.compare()
 
 
-def steady_runs(trial: Trial) -> list[Callable[[Trial, ModelledEngine], None]]:
-    """Return variants of the test `steady_state`, for short, medium and long values."""
+def overwrite_few_rows(trial: Trial) -> None:
+    """Run variants of the test `steady_state`, for short, medium and long values."""
     scale = trial.effort(1, 4, 40)
     shapes = [([8], 2100), ([100] * 4, 600), ([3000] * 3, 600), ([4, 60, 1000, 70_000], 130)]
-    return [
+    runs = [
         partial(steady_state, sizes=sizes, rounds=trial.if_fast(scale * rounds))
         for sizes, rounds in shapes
     ]
+    run_on_engine(trial, *runs)
 
 
 def steady_state(

@@ -32,12 +32,13 @@ _STOPS = 3
 _BLOCKED_S = 2.0
 _OVERWRITES = 96
 _VALUE_BYTES = 128 << 10
+NOT_SHARED = "the machine has no engine with open_shared_reader"
 
 
 def shared_readers(trial: Trial) -> None:
     """Run the scenarios of SHARE-1, each on a new state, until one of them has a finding."""
-    if not (trial.has_engine and shared_reader_method(engine_of(trial.unstarted))):
-        not_bound("the machine has no engine with open_shared_reader")
+    if not shared_reader_method(engine_of(trial.unstarted)):
+        not_bound(NOT_SHARED)
     for part in (_without_a_state, _in_one_process, _beside_killed_writers, _lost_views):
         with trial.case() as case:
             part(case, trial.state_directory())

@@ -10,7 +10,7 @@ from support.wrappers import Wrapper
 
 from dengine_sm import PluginError, Survives
 from dengine_sm._adapters.simple.boundary import adapted
-from dengine_sm.conformance._checks.snapshot import _install_and_go_on
+from dengine_sm.conformance._checks.snapshot import install_and_go_on
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
@@ -43,7 +43,7 @@ def test_the_loader_names_the_function_for_a_checksum():
 @pytest.mark.slow
 def test_the_kit_names_it_too_and_blames_no_files(trial):
     with trial.case([[(b"put a tea", 0)]]) as case:
-        _install_and_go_on(case)
+        install_and_go_on(case)
     assert trial.findings == {}
 
     with pytest.raises(pytest.fail.Exception, match=r"checksum_of.*\n.*test_snapshot.py:"):

@@ -17,7 +17,7 @@ from conformance.plugins.buffering import (
 from conformance.plugins.engines import DictEngine, subject_of
 from conformance.trials import ShortTrial, after
 
-from dengine_sm.conformance._checks.crash import _fill_disks
+from dengine_sm.conformance._checks.crash import fill_disks
 from dengine_sm.conformance._suite import CHECKS
 
 pytestmark = pytest.mark.slow
@@ -83,7 +83,7 @@ def test_a_full_disk_that_counts_as_corruption_has_a_remedy(failure_of):
     [(Buffers, []), (DictEngine, ["a full disk, because no call fails when no file can grow"])],
 )
 def test_a_full_disk_that_no_call_meets_is_not_tested(engine, expected, tmp_path, fork_server):
-    _, left_out = after(_fill_disks, subject_of(engine), tmp_path, server=fork_server)
+    _, left_out = after(fill_disks, subject_of(engine), tmp_path, server=fork_server)
 
     assert expected == left_out
 

@@ -68,7 +68,7 @@ def test_the_power_fails_after_a_rollover(plugin, mistake, expected, history_of)
     ],
 )
 def test_a_crash_follows_a_flush_beside_a_chunk(plugin, mistake, expected, history_of):
-    part = partial(crash._crash_after_overlaps, fault=plugin.survives)
+    part = partial(crash.crash_after_overlaps, fault=plugin.survives)
 
     assert re.search(expected, history_of(part, plugin, mistake))
 
@@ -86,7 +86,7 @@ def test_a_read_meets_each_step_of_a_chunk(tmp_path):
 
 
 def test_a_loss_that_needs_no_race_is_shown_without_one(history_of):
-    part = partial(crash._crash_after_overlaps, fault=Survives.KILL)
+    part = partial(crash.crash_after_overlaps, fault=Survives.KILL)
 
     assert "in turn" in history_of(part, QueuesInOneFile, "never_renames")
 

@@ -37,20 +37,12 @@ def _run(name, module=operations):
     return lambda trial: operations.run_on_engine(trial, getattr(module, name))
 
 
-def _above_an_old_state(trial):
-    operations.run_on_engine(trial, *past.runs(trial))
-
-
-def _steady_state(trial):
-    operations.run_on_engine(trial, *past.steady_runs(trial))
-
-
 PARTS = {
     "many_writes": ("APPLY-4", _run("many_writes")),
     "large_writes": ("APPLY-4", _run("large_writes")),
     "large_values": ("APPLY-4", _run("large_values")),
-    "old_state": ("APPLY-4", _above_an_old_state),
-    "steady_state": ("APPLY-4", _steady_state),
+    "old_state": ("APPLY-4", past.change_old_rows),
+    "steady_state": ("APPLY-4", past.overwrite_few_rows),
     "each_write": ("SNAP-1", _run("each_write_beside_a_view", past)),
     "paused_reads": ("READ-1", _run("paused_reads", races)),
     "paused_writes": ("READ-1", _run("paused_writes", races)),
