@@ -120,6 +120,16 @@ NEEDS = dict.fromkeys(["APPLY-3", "CRASH-1", "CRASH-2", "CRASH-4", "READ-4", "SH
 NEEDS["CRASH-3"] = _POWER_LOSS
 
 STAGES = [
+    # Before the first check, `_search/first_pass.py` tests short histories against all clauses.
+    Stage("FIRST", "engine_scenarios", ENGINE),
+    Stage("FIRST", "examples", OWN_APPLY | BUILT_IN),
+    Stage("FIRST", "many_items", CUSTOM),
+    Stage("FIRST", "malformed", CUSTOM),
+    Stage("FIRST", "spellings", CUSTOM),
+    Stage("FIRST", "chains", CUSTOM),
+    Stage("SEARCH", "guided", CUSTOM),
+    # The library saves a class with four methods only between two chunks, so it needs no faults.
+    Stage("SEARCH", "faults", TWENTY_METHODS),
     Stage("START-1", start.construct),
     Stage("START-2", start.restart_many_times),
     Stage("START-2", isolation.machines, OWN_APPLY | MACHINE),

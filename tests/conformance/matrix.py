@@ -10,7 +10,7 @@ left to a longer run.
 `--stages four_methods` or `--stages built_in engine`. Each row begins with the name of its stage.
 
 `--alone [PLUGIN ...]` tests that each plugin of `ALONE` fails exactly one check, and that this
-check passes without the stage that is listed. DET-1 and NODES may fail too.
+check passes without the stage that is listed. The first pass, DET-1 and NODES may fail too.
 
 `--alone PLUGIN --without STAGE` tests the same for any stage. The plugin is a broken one of these
 tests, an installed backend, or MODULE:CLASS; `--command` and `--query` give it examples.
@@ -56,6 +56,7 @@ from dengine_sm.conformance._log_store.subject import StoreSubject  # noqa: E402
 from dengine_sm.conformance._log_store.suite import CHECKS as STORE_CHECKS  # noqa: E402
 from dengine_sm.conformance._log_store.trial import StoreTrial  # noqa: E402
 from dengine_sm.conformance._machine_class import class_subject, machine_tests_of  # noqa: E402
+from dengine_sm.conformance._search.first_pass import FirstPass  # noqa: E402
 from dengine_sm.conformance._stages import NEEDS, STAGES, Kind, NotBound, Stage  # noqa: E402
 from dengine_sm.conformance._subject.subject import EXAMPLES_VARIABLE, Subject  # noqa: E402
 from dengine_sm.conformance._subject.trial import Trial  # noqa: E402
@@ -105,7 +106,7 @@ STAGE_NAMED = {name_of(stage): stage for stage in STAGES if not isinstance(stage
 
 def switched_off(name: str) -> AbstractContextManager[object]:
     """Return a context manager within which the table lacks one stage."""
-    others = [stage for stage in STAGES if stage is not STAGE_NAMED[name]]
+    others = [stage for stage in _stages.STAGES if stage is not STAGE_NAMED[name]]
     return mock.patch.object(_stages, "STAGES", others)
 
 
@@ -145,9 +146,17 @@ def subject_named(name: str) -> Subject:
     return class_subject(name, {}) if ":" in name else _backend_subject(name, {})
 
 
+def first_pass(trial: Trial) -> None:
+    """Run the rows FIRST and SEARCH of the table, and keep their finding."""
+    with closing(trial):
+        search = FirstPass(trial)
+        found = search.run() or search.discarded
+        trial.findings = {found.what: found} if found else {}
+
+
 def checks_of(name: str) -> Mapping[str, Callable[[Trial], object]]:
     """Return the checks that a plugin gets, by the first column of the table."""
-    checks = {clause: partial(CHECKS[clause], None) for clause in CLAUSES}
+    checks = {"FIRST": first_pass} | {clause: partial(CHECKS[clause], None) for clause in CLAUSES}
     if ":" in name and (tests := machine_tests_of(name)):
         methods = (getattr(tests(), member) for member in dir(tests) if member.startswith("test"))
         by_promise = {method.clause: method for method in methods if hasattr(method, "clause")}
@@ -203,10 +212,10 @@ def blamed(name: str) -> list[str]:
 
 def is_found_alone(name: str, finder: str) -> bool:
     """Print the checks that fail; tell whether only `finder`, a stage or a clause, fails."""
-    clause = finder.partition("/")[0]
+    clause = finder.partition("/")[0].replace("SEARCH", "FIRST")
     is_store = name in stores.BROKEN
     failures = store_failures(name) if is_store else machine_failures(name, checks_of(name))
-    tolerated = {"DET-1", "NODES"} - {clause}  # most mistakes fail them
+    tolerated = {"FIRST", "DET-1", "NODES"} - {clause}  # most mistakes fail them
     found = [one for one in failures if one[0] not in tolerated]
     if finder != clause:
         with switched_off(finder):
