@@ -9,6 +9,7 @@ find a plugin's first mistake. A search runs within a test, but gets a line of p
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Generator
 from contextlib import nullcontext
 from typing import Any
@@ -16,6 +17,7 @@ from typing import Any
 import click
 import pytest
 
+from dengine_sm.cli._terminal import terminal_of
 from dengine_sm.conformance._harness.base_trial import ACTIVITY
 from dengine_sm.conformance._harness.findings import MACHINE_PROMISES
 from dengine_sm.conformance._harness.skips import IS_BROKEN, NOT_BOUND, TO_TEST
@@ -29,6 +31,8 @@ class Output:
     """A pytest plugin that prints the progress of the kit, and the verdict at the end.
 
     Each check and each search gets a line when it begins. Its outcome is added when it ends.
+    A clause that does not apply keeps no line. Only a terminal can erase one, so a file or a pipe
+    gets the line of a state machine's check when that check ends.
 
     With `-q` there is no progress, and with `-v` pytest lists the names of its tests instead.
     """
@@ -36,6 +40,9 @@ class Output:
     def __init__(self) -> None:
         self._open = ""
         """The line of progress that still lacks its outcome."""
+        self._is_held = False
+        """Whether that line is yet to be printed."""
+        self._screen = terminal_of(sys.stdout)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_sessionstart(self, session: pytest.Session) -> None:
@@ -62,13 +69,13 @@ class Output:
         So if the test has a `trial`, the line is printed only when the trial calls the check.
         """
 
-        def announce(name: str, text: str) -> None:
+        def announce(name: str, text: str, *, holds: bool = False) -> None:
             item.stash[ACTIVITY] = name
-            self._begin(name, text)
+            self._begin(name, text, holds=holds)
 
         def run_announced(trial: object, clause: str, check: Callable[[], None]) -> None:
             def announced() -> None:
-                announce(*title)
+                announce(*title, holds=self._screen is None)
                 check()
 
             run_check(trial, clause, announced)
@@ -92,21 +99,32 @@ class Output:
         clause = next((key for key, text in MACHINE_PROMISES.items() if text == clause), clause)
         return clause, re.sub(r"^test_([a-z]+_\d+_)?", "", name).replace("_", " ")
 
-    def _begin(self, name: str, text: str, search_outcome: str = "done") -> None:
+    def _begin(
+        self, name: str, text: str, search_outcome: str = "done", *, holds: bool = False
+    ) -> None:
         """Print the start of a line of progress, unless that line already waits for its outcome.
 
         If another line still waits for its outcome, that line belongs to a search, because a
         check's line is ended when its test reports. It is first ended with `search_outcome`.
+        With `holds`, the new line is printed only together with its outcome.
         """
         if (line := f"{name:<{_WIDTH}}  {text} ... ") != self._open:
             self._end(search_outcome)
             self._open = line
-            self._write(line)
+            self._is_held = holds
+            self._write("" if holds else line)
 
     def _end(self, outcome: str) -> None:
-        if self._open:
+        if line := self._open:
             self._open = ""
-            self._write(f"{outcome}\n")
+            self._write(f"{line if self._is_held else ''}{outcome}\n")
+
+    def _erase(self, name: str) -> None:
+        """Take back the open line of progress, if it belongs to the clause `name`."""
+        if self._open.startswith(f"{name} "):
+            if self._screen is not None and self._verbosity == 0:
+                print("\r" + " " * len(self._open), end="\r", file=self._screen, flush=True)
+            self._open = ""
 
     def _write(self, text: str) -> None:
         if self._verbosity == 0:
@@ -123,7 +141,11 @@ class Output:
             return
 
         clause, text = self._title(report.nodeid, report.user_properties)
-        outcome = OUTCOMES.get("not bound" if NOT_BOUND in reason else report.outcome, "")
+        if NOT_BOUND in reason:
+            self._erase(clause)
+            return
+
+        outcome = OUTCOMES.get(report.outcome, "")
         broken_clause = str(dict(report.user_properties).get("broken"))
         broken_clause = broken_clause if broken_clause in self._reporter.promises else clause
         if broken_clause != clause:

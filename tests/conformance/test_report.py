@@ -3,6 +3,7 @@
 import json
 import re
 
+import attrs
 import pytest
 from conformance.command_lines import run
 from conformance.trials import after
@@ -14,6 +15,7 @@ from dengine_sm.conformance._commands.times import DAY_MS, shown_duration
 from dengine_sm.conformance._harness.findings import describe_error, shown
 from dengine_sm.conformance._harness.history import Step
 from dengine_sm.conformance._life import twin
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._subject.source import source_of
 from dengine_sm.conformance._subject.subject import Subject
 
@@ -98,16 +100,19 @@ def test_unequal_snapshots_show_what_differs(check, tmp_path, fork_server, monke
         twin, "histories", lambda _: [[*map(Step, ["commands", "restore", "commands"])]]
     )
     sources = []
+    causes = []
 
     def unshrunk(trial):
         trial.shrinking_steps = 0
         check(trial)
+        for one in trial.findings.values():
+            causes.append(with_lost_attributes(trial, attrs.evolve(one, clause="SNAP-3")).cause)
         sources.extend(source_of(one, "DET-1", trial.unstarted) for one in trial.findings.values())
 
     (finding,), _ = after(unshrunk, forgetful_subject(), tmp_path, server=fork_server)
 
-    assert "the other's has b'count " in finding.history[-2]
-    assert "self._step differs after save and load" in finding.history[-1]
+    assert "the other's has b'count " in finding.history[-1]
+    assert causes[0].startswith("self._step differs after")
     assert re.findall(r"def (\w+)", sources[0]) == ["save", "load"]
 
 

@@ -79,12 +79,12 @@ def test_the_command_writes_a_document_and_a_page(tmp_path: Path) -> None:
     assert (result["backend"], result["verdict"]) == ("file", "incomplete")
     header, *lines, counts, verdict = finished.stdout.splitlines()
     assert header.startswith("state machine: file ")
-    assert lines[:4] == [
+    assert lines[:3] == [
         "first pass  short histories, against all clauses ... done",
         "APPLY-4     chunks do not matter ... passed",
-        "CRASH-1     a killed machine has the state of its id ... does not apply",
         "",
     ]
+    assert [line for line in lines if "CRASH-1" in line] == ["does not apply  CRASH-1"]
     assert "= 1 passed, 1 skipped, 25 deselected in " in counts
     assert verdict == "verdict: incomplete (25 of 27 clauses not tested)"
     assert [rate["items"] for rate in result["apply_rates"]] == [200, 1200]

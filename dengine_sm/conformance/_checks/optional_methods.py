@@ -26,7 +26,7 @@ def reproducible_snapshots(trial: Trial) -> None:
 
     def run(case: Case) -> None:
         def expect_checksum(how: str, driver: Driver) -> None:
-            _expect_identical(case, how, first, expected, case.snapshot(driver))
+            _expect_identical(case, how, expected, case.snapshot(driver))
 
         first = case.open(applied=case.chunks)
         half = len(case.chunks) // 2
@@ -62,13 +62,13 @@ def reproducible_snapshots(trial: Trial) -> None:
         # Wait for the next second, because gzip and tar store the time in whole seconds.
         time.sleep(1 - time.time() % 1)
         (observed,) = trial.spawn(_snapshot, trial.directory(), case.chunks)
-        _expect_identical(case, "in another process, a second later", first, expected, observed)
+        _expect_identical(case, "in another process, a second later", expected, observed)
 
 
-def _expect_identical(case: Case, how: str, saved: Driver, own: Snapshot, other: Snapshot) -> None:
+def _expect_identical(case: Case, how: str, own: Snapshot, other: Snapshot) -> None:
     expected, observed = (metadata.checksum.hex() for metadata, _ in (own, other))
     if expected != observed:
-        case.history += differences(case.trial, saved, own, other)
+        case.history += differences(own, other)
         sides = Sides("the first snapshot", f"the snapshot {how}")
         case.expect_agreement(f"checksum of a snapshot {how}", expected, observed, sides)
 

@@ -126,7 +126,9 @@ def _try_snapshot(case: Case, writer: Driver) -> None:
             install_and_check(reader.machine, metadata, files, scratch, writer.machine, length)
         )
     except SnapshotError as exc:
-        case.add("a node discards the snapshot", "the whole state", str(exc), clause="SNAP-2")
+        losses, remedy, _ = str(exc).partition(". Write it in ")
+        what = "a node discards the snapshot"
+        case.add(what, "the whole state", str(exc), clause="SNAP-2", cause=remedy and losses)
 
 
 async def _save(machine: StateMachine, directory: Path) -> SnapshotMetadata:

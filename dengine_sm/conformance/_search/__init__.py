@@ -11,6 +11,7 @@ guided.py          keeps each history that reaches something new in the author's
 edits.py           the guided search's changes to commands and histories
 runs.py            one history of the guided search, in which a value may refer to an earlier answer
 causes.py          lets one check report a cause, and lists the other checks as not tested
+lost_attributes.py names the attributes whose loss at a reload has caused a finding
 counting_lines.py  runs each check with probes, and reports the statements that never ran
 never_ran.py       the lines that no check has reached, for the summary and the reports
 reach.py           a three-line summary of what a passing run has covered, and what it has not

@@ -150,8 +150,7 @@ class Diagnosis:
         case.history.pop()
 
     def _names(self, driver: Driver) -> str:
-        names = ", ".join({**driver.reads, **self._reads})
-        return names.replace("handle_query(", "query(") if driver.has_four_methods else names
+        return ", ".join({**driver.reads, **self._reads})
 
     @property
     def _clause_of_reads(self) -> str:

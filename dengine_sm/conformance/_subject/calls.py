@@ -6,10 +6,40 @@ the four methods, sees `apply` in it, and other authors see `apply_chunk`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import attrs
 
 from dengine_sm.conformance._commands.times import shown_time
+from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.contract import Entry
+
+_OF_FOUR_METHODS = {
+    "apply_chunk": "apply",
+    "handle_query": "query",
+    "generate_snapshot_data": "save",
+    "apply_snapshot_from_file": "load",
+    "start()": "__init__()",
+    "reset()": "__init__() again",
+    "stop()": "the object is discarded",
+    "stop fails": "close fails",
+    "at its last_applied()": "after the same entries",
+}
+"""What each call of the adapter means to the author of a class with four methods."""
+_OF_THE_ADAPTER = re.compile(rf"(?<![\w./'])({'|'.join(map(re.escape, _OF_FOUR_METHODS))})(?!\w)")
+
+
+def with_four_methods(finding: Finding) -> Finding:
+    """Return a finding that names the author's methods in place of the adapter's."""
+
+    def renamed(text: str) -> str:
+        return _OF_THE_ADAPTER.sub(lambda call: _OF_FOUR_METHODS[call[0]], text)
+
+    names = "what", "expected", "observed", "cause"
+    texts: dict[str, Any] = {name: renamed(getattr(finding, name)) for name in names}
+    return attrs.evolve(finding, history=[*map(renamed, finding.history)], **texts)
 
 
 class ChunkCall(str):

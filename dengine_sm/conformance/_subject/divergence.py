@@ -87,7 +87,7 @@ def blame_the_snapshot(case: Case, index: int, reads: Reads | None = None) -> No
     case's findings.
     """
     steps = [*case.log[:index], None, *case.log[index : index + 4]] if case.findings else []
-    finding = steps and replay(case.trial, steps, reads, explains=True)[0]
+    finding = steps and replay(case.trial, steps, reads)[0]
     if finding and finding.clause == "SNAP-2":
         case.findings = [finding]
 
@@ -99,7 +99,7 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
     that command as the cause. Its clause is then APPLY-5, by which a rejected command must leave
     nothing that a reload would lose.
     """
-    finding, rejected = replay(trial, steps, reads, explains=True)
+    finding, rejected = replay(trial, steps, reads)
     # A rejected command can be the cause only if the replicas were reloaded after it, and so have
     # lost what it left in memory.
     replayed = finding.steps if finding else ()
@@ -118,19 +118,21 @@ def blame(trial: Trial, steps: Steps, reads: Reads | None) -> Finding | None:
 
 
 def replay(
-    trial: Trial, steps: Steps, reads: Reads | None, *, explains: bool = False
+    trial: Trial,
+    steps: Steps,
+    reads: Reads | None,
+    new_replicas: Callable[..., Replicas] = Replicas,
 ) -> tuple[Finding | None, dict[int, Entry]]:
     """Apply steps to new `Replicas`, one entry at a time, and reload them at each None.
 
     Return a pair. Its first item is the first finding, with the steps up to it, or None if the
-    replicas agree. Its second item has the rejected entries, by their positions in `steps`. See
-    `Replicas` for `explains`.
+    replicas agree. Its second item has the rejected entries, by their positions in `steps`.
     """
     rejected = {}
     index = 0
     position = 0
     with Case(trial) as case:
-        replicas = Replicas(case, reads, explains)
+        replicas = new_replicas(case, reads)
         for position, step in enumerate(steps):
             if step is None:
                 if replicas.others:  # compare first, because `renew` replaces a diverged replica

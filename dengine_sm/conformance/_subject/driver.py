@@ -167,7 +167,8 @@ class Driver:
 
     def flush(self, name: str = "flush") -> None:
         """Call the machine's flushing method of this name, which is one of `FLUSHES`."""
-        self.note(f"{name}()")
+        if not self.has_four_methods:  # the adapter's flush calls nothing of the author's
+            self.note(f"{name}()")
         method = getattr(self.machine, name)
         if name == "flush_async":
             self.run(coroutine_of(self.machine, name))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections import deque
-from collections.abc import Container
+from collections import Counter, defaultdict, deque
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import islice
 from types import ModuleType
 
-from dengine_sm._adapters.simple.attributes import attributes_of
+from dengine_sm._adapters.simple.attributes import attributes_of, slots_of
 from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.conformance._harness.findings import shown_apart
 
@@ -18,6 +17,7 @@ _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threa
 """The packages whose objects are not part of a machine's state."""
 _SCALARS = {"datetime", "decimal"}
 """The packages whose objects show their whole value in their `repr`."""
+_slots_of = lru_cache(maxsize=256)(slots_of)
 
 
 def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
@@ -65,8 +65,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
                     for key, item in islice(dict.items(value), most_items)
                 ]
 
-            slots = ["maxlen"] if isinstance(value, deque) else getattr(value, "__slots__", ())
-            for name in getattr(value, "__dict__", slots):
+            slots = ["maxlen"] if isinstance(value, deque) else _slots_of(type(value))
+            for name in (*getattr(value, "__dict__", ()), *slots):
                 if not isinstance(getattr(type(value), name, None), cached_property):
                     queue.append((f"{path}.{name}", getattr(value, name, None)))
 
@@ -78,27 +78,36 @@ def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
     return [] if old == new else [path for path in old | new if old.get(path) != new.get(path)]
 
 
-def shown_changes(one: object, other: object, when: str, ignored: Container[str]) -> list[str]:
-    """Return up to four lines that say how the attributes of two machines differ.
+def shown_changes(one: object, other: object, event: str, ignored: list[str]) -> dict[str, str]:
+    """Return a line for each attribute that says how `event` has changed it, or else is empty.
 
-    For each attribute, only the first differing value, the first differing type and the first
-    differing key are candidates. `when` is a phrase for the lines, such as "after the restart".
-    `ignored` has the paths to leave out, in the form that `objects_of` gives them.
+    The paths in `ignored` are left out, and so is an attribute that differs only in them.
     """
     old, new = (objects_of(machine, 20_000) for machine in (one, other))
-    lines: dict[tuple[bool, bool, bool, str], str] = {}
-    for path in (path for path in changed(old, new) if path not in ignored):
-        if _is_beyond_the_listing(path, old, new):
-            continue
+    paths = defaultdict(list)
+    for path in changed(old, new):
+        if path not in ignored and not _is_beyond_the_listing(path, old, new):
+            paths[_attribute_of(path)].append(path)
 
-        attribute = re.findall(r"self\.\w*", path)[0]
+    def rank(path: str) -> tuple[bool, bool, bool]:
+        """Put a changed value first. A correct machine may sort keys, or load a tuple as a list."""
+        is_absent = path not in old or path not in new
+        return is_absent, old.get(path, "").startswith("of type"), ".keys()" in path
+
+    unique = {*map(_attribute_of, ignored)}
+    lines = {name: "" for name in attributes_of(authors_object(one)) if name not in unique}
+    for name, differing in paths.items():
+        path = min(differing, key=rank)
         was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
+        is_reordered = Counter(map(old.get, differing)) == Counter(map(new.get, differing))
+        how = " in its order" if is_reordered and "absent" not in (was, now) else ""
+        part = "it" if path == f"self.{name}" else path
+        lines[name] = f"self.{name} differs{how} after {event}: {part} was {was}, and is {now}"
+    return lines
 
-        # A correct machine may drop a private cache, sort its keys, or load a tuple as a list. So
-        # these differences come last, and do not hide other differences.
-        rank = "._" in attribute, "()" in path, was[:7] == now[:7] == "of type", attribute
-        lines.setdefault(rank, f"  {attribute} differs {when}: {path} was {was}, and is {now}")
-    return [lines[rank] for rank in sorted(lines)[:4]]
+
+def _attribute_of(path: str) -> str:
+    return re.findall(r"self\.(\w*)", path)[0]
 
 
 def _is_beyond_the_listing(path: str, old: dict[str, str], new: dict[str, str]) -> bool:

@@ -11,15 +11,14 @@ from typing import Any
 
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._subject.driver import Driver, Reads
-from dengine_sm.conformance._subject.objects import changed, objects_of, shown_changes
 from dengine_sm.conformance._subject.trial import Case
 from dengine_sm.contract import ApplyResult, Entry, LogId
 from dengine_sm.entries import EntryBlock
 
 _STEADY = "the replica that kept running"
-_RESTARTED = "a replica that restarted"
+RESTARTED = "a replica that restarted"
 _INSTALLED = "a replica that installed a snapshot"
-_CLAUSES = {_RESTARTED: "CRASH-2", _INSTALLED: "SNAP-2"}
+_CLAUSES = {RESTARTED: "CRASH-2", _INSTALLED: "SNAP-2"}
 
 
 class Replicas:
@@ -30,11 +29,9 @@ class Replicas:
     Args:
         case: the case that takes the findings.
         reads: more reads to compare, besides those of the workload.
-        explains: whether a finding also names the attributes that a reload has changed. Finding
-            them is slow.
     """
 
-    def __init__(self, case: Case, reads: Reads | None = None, explains: bool = False) -> None:
+    def __init__(self, case: Case, reads: Reads | None = None) -> None:
         self._case = case
         self._reads = reads
         self.steady = case.open()
@@ -46,15 +43,9 @@ class Replicas:
         """The replicas that `renew` restarts or replaces from a snapshot, by their names in
         findings.
         """
-        self._directory = case.trial.directory()
+        self.directory = case.trial.directory()
         if case.trial.subject.is_durable:
-            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
-
-        twins = [self.steady, case.open(is_noted=False)] if explains else []
-        self._unique = changed(*(objects_of(twin.machine) for twin in twins)) if twins else None
-        """With `explains`, the objects that differ even between two new instances, such as a
-        directory's path. A change of these is not reported.
-        """
+            self.others[RESTARTED] = case.open(self.directory, name=RESTARTED)
 
     def _each(self) -> Iterator[tuple[str, Driver]]:
         """Yield the name and the driver of each replica besides `steady`.
@@ -128,11 +119,11 @@ class Replicas:
         """
         case = self._case
         self.steps.append(None)
-        if _RESTARTED in self.others:
-            case.clause = _CLAUSES[_RESTARTED]
-            case.close(self.others[_RESTARTED])
-            self.others[_RESTARTED] = case.open(self._directory, name=_RESTARTED)
-            self._explain(_RESTARTED, "the restart")
+        if RESTARTED in self.others:
+            case.clause = _CLAUSES[RESTARTED]
+            case.close(self.others[RESTARTED])
+            self.others[RESTARTED] = case.open(self.directory, name=RESTARTED)
+            self.after_reload(RESTARTED)
 
         case.clause = _CLAUSES[_INSTALLED]
         if _INSTALLED in self.others:
@@ -143,15 +134,8 @@ class Replicas:
         installed.note("all reads, on its empty state")
         installed.state()  # a cache of these answers must not outlast the install
         installed.install(*snapshot)
-        self._explain(_INSTALLED, "save and load" if installed.has_four_methods else "the install")
+        self.after_reload(_INSTALLED)
         self.compare()
 
-    def _explain(self, name: str, reload: str) -> None:
-        """With `explains`, note for a finding how the replica `name` differs from `steady`.
-
-        The lines name a few attributes. `reload` is the event that they blame, such as "the
-        restart".
-        """
-        if self._unique is not None:
-            machines = self.steady.machine, self.others[name].machine
-            self._case.history += shown_changes(*machines, f"after {reload}", self._unique)
+    def after_reload(self, name: str) -> None:
+        """Do nothing. A subclass may change the replica `name` here, before it is compared."""

@@ -113,7 +113,7 @@ class AlsoTimesItself(KnowsNoLeapDay):
 
 
 class ForgetsAnAttribute(Shelf):
-    expected = "SNAP-2", "source .*: def load.*self.orders differs after save and load"
+    expected = "SNAP-2", "self.orders differs after save and load.*source .*: def load"
 
     def load(self, path):
         self.counts, _ = json.loads(path.read_text())

@@ -154,7 +154,7 @@ class FailsForALength(Parcels):
 
 
 class ForgetsACount(Parcels):
-    expected = "SNAP-2", "self.collected differs after save and load"
+    expected = "SNAP-2", "is broken: self.collected differs after"
 
     def collect(self, token):
         if self.collected == 3:

@@ -1,4 +1,4 @@
-"""Where two replicas differ, a failure names both, and says whether only a clock explains it."""
+"""Where two replicas differ, a failure names both, and says if only a clock explains it."""
 
 from itertools import count
 
@@ -39,12 +39,12 @@ class HasAHiddenClock(Forgetful):
 @pytest.mark.parametrize(
     ("machine", "first", "second", "cause"),
     [
-        (HasAHiddenClock, "the first instance", "the second instance", "only a clock"),
+        (HasAHiddenClock, "the first instance", "the second instance", ["cause only a clock"]),
         (
             Forgetful,
             "the replica that kept running",
             "a replica that installed a snapshot",
-            "not only a clock",
+            [],
         ),
     ],
 )
@@ -57,6 +57,6 @@ def test_both_sides_and_the_cause_are_named(tmp_path, machine, first, second, ca
 
     lines = [" ".join(line.split()) for line in failure_text("DET-1", [finding], "").splitlines()]
     assert lines[3:5] == [f"{first}: {finding.expected}", f"{second}: {finding.observed}"]
-    assert lines[5].startswith(f"cause {cause}")
+    assert cause == [line[:18] for line in lines if line.startswith("cause")]
     report = finding.as_json()
     assert (report["has_reference"], report["sides"]["second"]) == (False, second)

@@ -18,6 +18,7 @@ from dengine_sm.conformance._commands.messages import fields_of
 from dengine_sm.conformance._commands.variations import other_spellings, renamed, varied
 from dengine_sm.conformance._harness.findings import CLAUSES, shown_apart, shown_command
 from dengine_sm.conformance._search.first_pass import FirstPass
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._subject.trial import Trial
 
 REPEATS = ["ListsASet", "RollsDiceForLargeOrders", "SavesByValue", "LosesACapacity"]
@@ -132,7 +133,7 @@ def first_pass(tmp_path, fork_server):
         ) as trial:
             with trial.judging(""):
                 if finding := (first := FirstPass(trial, clauses)).run():
-                    trial.keep([finding])
+                    trial.keep([with_lost_attributes(trial, finding)])
                     trial.clause = finding.clause
             return first
 

@@ -18,6 +18,7 @@ from dengine_sm.conformance._harness.findings import failure_text
 from dengine_sm.conformance._harness.shrinking import STEPS_OF_AN_ATTEMPT, shortened
 from dengine_sm.conformance._search.first_pass import FirstPass
 from dengine_sm.conformance._search.guided import GuidedSearch
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._search.runs import Done, Run, Step
 from dengine_sm.conformance._subject.trial import Trial
 
@@ -47,7 +48,7 @@ def test_a_hidden_mistake_is_found_under_its_clause(name, trial_of):
     for seed in range(EFFORT):
         with trial_of(name, "standard", seed) as trial, trial.probes.inserted():
             trial.shrinking_steps *= name in SHRUNK
-            finding = FirstPass(trial).follow_the_code()
+            finding = with_lost_attributes(trial, FirstPass(trial).follow_the_code())
 
         assert finding.clause == clause
         assert re.search(pattern, failure_text(clause, [finding], ""), re.S)

@@ -11,6 +11,7 @@ from dengine_sm import Survives
 from dengine_sm.conformance import Workload
 from dengine_sm.conformance._checks import beyond_limits
 from dengine_sm.conformance._harness import budgets
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._subject import divergence
 from dengine_sm.conformance._subject.authors_code import AuthorsCode
 from dengine_sm.conformance._subject.large_states import growth_of
@@ -68,6 +69,8 @@ def grown(tmp_path, monkeypatch):
     def part(trial):
         trial.shrinking_steps = 0
         beyond_limits.grow_beyond_limits(trial, [growth_of(trial)])
+        for what, finding in trial.findings.items():
+            trial.findings[what] = with_lost_attributes(trial, finding)
 
     def run(machine, query=b"any", grow=None):
         workload = Workload("inbox", [b"deliver a"], queries=[query], grow=grow)
@@ -91,7 +94,7 @@ def test_a_snapshot_that_forgets_the_order_of_eviction_fails(code, workload, inb
     (finding,), _ = grown(inbox(sorts=True, **code), **workload)
 
     assert finding.clause == "SNAP-2"
-    assert "self.seen differs after save and load" in "".join(finding.history)
+    assert finding.cause.startswith("self.seen differs in its order")
 
 
 @pytest.mark.slow
@@ -168,7 +171,7 @@ def test_a_very_long_history_is_explained_without_shrinking(inbox, grown, monkey
 
     (finding,), _ = grown(inbox(most=40, sorts=True))
 
-    assert "self.seen differs after save and load" in "".join(finding.history)
+    assert finding.cause.startswith("self.seen differs in its order")
 
 
 def test_a_query_gets_a_numeric_id_as_a_number(inbox, grown):
