@@ -7,9 +7,9 @@ import zipfile
 from pathlib import Path
 
 import pytest
-from releases.data.d706cf8.ledger import Ledger, encode
 from releases.processes import RELEASE_0_14, unpacked
 from support.cli import cli
+from upgrade.ledger import Ledger, encode
 
 from dengine_sm import NodeBuilder, NodeConfig, Outcome
 from dengine_sm.config import NodeSection
@@ -58,9 +58,10 @@ asyncio.run(machine.apply_chunk(entries))
 machine.stop()
 """
 WRITE_LEDGER = """
-import asyncio
+import asyncio, sys
 from pathlib import Path
-from d706cf8.ledger import FORMAT, Books, encode
+sys.path.append(sys.argv[1])
+from upgrade.ledger import FORMAT, Books, encode
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.application import ApplicationStateMachine
 from dengine_sm.config import NodeSection
@@ -185,7 +186,7 @@ def test_a_journal_is_read_up_to_a_cut_and_refused_if_it_is_damaged(run_on_0_14)
 
 @pytest.mark.slow
 async def test_the_ported_ledger_opens_a_node_of_0_14(run_on_0_14):
-    run_on_0_14(WRITE_LEDGER)
+    run_on_0_14(WRITE_LEDGER, ROOT / "examples")
     builder = NodeBuilder(NodeConfig(NodeSection(data_dir=Path("data"))))
 
     async with builder.state_machine(Ledger).build() as node:
