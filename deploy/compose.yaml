@@ -18,6 +18,7 @@ x-keeper: &keeper
   # With $$, Compose leaves the variable for dengine-sm to read.
   command: [peers, member, $$LOG]
   # The keeper answers a probe that repeats its URL, which spares the probe most of its CPU time.
+  # So keep this command line as it is: any other is much slower.
   healthcheck:
     test: [CMD, dengine-sm, peers, status, $$LOG, --me]
     interval: 20s

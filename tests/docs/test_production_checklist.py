@@ -28,6 +28,7 @@ from dengine_sm import ClientError, DataLossError, IdempotencyKeyReused, connect
 DOCS = Path(__file__).parents[2] / "docs"
 SHOP = (DOCS / "applications/web-service.md").read_text()
 CHECKLIST = (DOCS / "operate/production.md").read_text()
+ALERTS = (DOCS / "reference/metrics.md").read_text()
 CLUSTER = "## On a cluster"
 TIMEOUT_S = 10
 """Shorter than the default of `connect`, because a test's slow start has to outlast it."""
@@ -422,7 +423,7 @@ def test_the_custom_state_machine(tmp_path, monkeypatch, postgres_dsn):  # noqa:
         service.wait_for_workers(2)
         assert re.search(r"(?mi)^ready +true", guide.run("status"))
         metrics = {*re.findall(r"(?m)^\w+", service.ask("/metrics"))}
-        assert set() < {*re.findall(r"`(dengine_sm_\w+) ==", CHECKLIST)} <= metrics
+        assert set() < {*re.findall(r"`(dengine_sm_\w+) ==", ALERTS)} <= metrics
         service.step = "deploy"
         with service.ordering(lambda _: service.ask("/pay")):
             service.wait_for_orders()

@@ -1,4 +1,4 @@
-"""The remedies of `docs/applications/deploy.md` for timers whose parameter was renamed.
+"""The manual's remedies for timers whose parameter was renamed.
 
 A shop books late fees by timers. Its first release passes cents, and the later ones pass euros.
 """
@@ -16,7 +16,7 @@ from support.cli import cli_async
 from dengine_sm import ManualClock
 from dengine_sm.application._model import timers
 
-PAGE = Path(__file__).parents[2] / "docs/applications/deploy.md"
+PAGE = Path(__file__).parents[2] / "docs/api/application.md"
 DAY_S = timedelta(days=1).total_seconds()
 YEAR_2100_MS = 4_102_444_800_000
 """`plan` uses the real clock, on which no timer should be overdue."""
