@@ -28,6 +28,10 @@ from dengine_sm.conformance._suite import CHECKS
 from dengine_sm.kv import KeyValueStateMachine, MemoryEngine
 
 
+class DeletesEmptyValues(ordinary.DeletesEmptyValues):
+    survives = Survives.NOTHING
+
+
 class Subclass(KeyValueStateMachine):
     def __init__(self, directory):
         super().__init__(directory, MemoryEngine(directory))
@@ -102,7 +106,7 @@ def test_a_check_runs_the_rows_of_its_kind_until_one_has_a_finding(tmp_path, mon
 
 
 def test_the_first_pass_misses_a_mistake_without_its_stage(tmp_path):
-    subject = engines.subject_of(ordinary.DeletesEmptyValues)
+    subject = engines.subject_of(DeletesEmptyValues)
 
     def finding():
         with closing(Trial(subject, "quick", tmp_path)) as trial:
