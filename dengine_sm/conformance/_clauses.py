@@ -18,7 +18,8 @@ def _staged(clause: str) -> Callable[[_Test], _Test]:
 
     def decorate(method: _Test) -> _Test:
         body = functools.wraps(method)(lambda _, trial: run_stages(trial, clause))
-        return check(clause, NEEDS.get(clause, Survives.NOTHING))(body)
+        test: _Test = check(clause, NEEDS.get(clause, Survives.NOTHING))(body)
+        return test
 
     return decorate
 

@@ -11,7 +11,9 @@ import enum
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial, wraps
-from typing import Any, NamedTuple
+from typing import Any
+
+import attrs
 
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm.conformance._checks import (
@@ -71,7 +73,8 @@ OWN_APPLY = KEY_VALUE | CUSTOM
 """The kinds in which the author's code applies the entries, and may write the snapshots."""
 
 
-class Stage(NamedTuple):
+@attrs.frozen
+class Stage:
     """A part of a clause's check, which a subject gets if it has one of `kinds`."""
 
     clause: str
@@ -101,7 +104,8 @@ def _is_in_memory(trial: Trial) -> bool:
     return not trial.subject.is_durable
 
 
-class NotBound(NamedTuple):
+@attrs.frozen
+class NotBound:
     """Stands in place of a stage's function, and skips the check with a reason."""
 
     reason: str
