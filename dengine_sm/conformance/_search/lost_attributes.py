@@ -92,6 +92,10 @@ class _Aided(Replicas):
         super().renew()
 
     def after_reload(self, name: str) -> None:
+        if name != RESTARTED and self.finding.clause.startswith("CRASH"):
+            del self.others[name]  # a loss in a snapshot would explain nothing
+            return
+
         machine = self.others[name].machine
         if not self.given:
             event = _INSTALL if name != RESTARTED else "a kill" if self._is_killed else "a restart"

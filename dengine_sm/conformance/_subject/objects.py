@@ -65,7 +65,8 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
                     for key, item in islice(dict.items(value), most_items)
                 ]
 
-            slots = ["maxlen"] if isinstance(value, deque) else _slots_of(type(value))
+            slots = _slots_of(type(value)) if hasattr(value, "__slots__") else []
+            slots = ["maxlen"] if isinstance(value, deque) else slots
             for name in (*getattr(value, "__dict__", ()), *slots):
                 if not isinstance(getattr(type(value), name, None), cached_property):
                     queue.append((f"{path}.{name}", getattr(value, name, None)))
@@ -97,7 +98,10 @@ def shown_changes(one: object, other: object, event: str, ignored: list[str]) ->
     unique = {*map(_attribute_of, ignored)}
     lines = {name: "" for name in attributes_of(authors_object(one)) if name not in unique}
     for name, differing in paths.items():
-        path = min(differing, key=rank)
+        # If a key is missing, the later keys have only moved up.
+        missing = [path for path in differing if ".keys()" in path and path not in new]
+        items = [path for path in differing if ".keys()" not in path]
+        path = min(items if missing and items else differing, key=rank)
         was, now = shown_apart(old.get(path, "absent"), new.get(path, "absent"))
         is_reordered = Counter(map(old.get, differing)) == Counter(map(new.get, differing))
         how = " in its order" if is_reordered and "absent" not in (was, now) else ""

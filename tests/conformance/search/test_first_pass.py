@@ -264,10 +264,13 @@ def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
 def test_a_worker_reports_a_mistake_that_an_excused_one_would_hide(tmp_path):
     (tmp_path / "test_mine.py").write_text(SUITE + LEAP_DAY)
 
-    output = run("pytest -n 1 -k 'LeapDay and (apply_5 or det_2)'", tmp_path).stdout
+    output = run(
+        "pytest -n 1 -k 'LeapDay and (apply_5 or det_2 or crash_1 or crash_2)'", tmp_path
+    ).stdout
 
     assert "APPLY-5 is broken: " in output
     assert "DET-2 is broken too" in output
+    assert re.search(r"is broken too.* do not apply =+\n\w+: CRASH-1 CRASH-2\n", output, re.S)
 
 
 @pytest.mark.parametrize(

@@ -131,6 +131,10 @@ def cause_of(trial, finding):
             lambda _: {"guarded": Guarded(Meter(), threading.Lock())},
             "self.guarded differs after save and load: self.guarded.meter.uses was 3, and is 0",
         ),
+        (
+            lambda _: {"amounts": {2: 0.2, 1: 0.1}},
+            "self.amounts differs after save and load: self.amounts[3] was 0.3, and is absent",
+        ),
         (lambda _: {"_dice": random.Random(1)}, "self._dice differs after a reload"),
         (
             lambda _: {"_last_id": 1, "total": 0.0},
@@ -138,7 +142,7 @@ def cause_of(trial, finding):
             "  and self._last_id differs after save and load: it was 3, and is 1",
         ),
     ],
-    ids=["private", "order", "type", "rounding", "nested", "invisible", "two"],
+    ids=["private", "order", "type", "rounding", "nested", "missing", "invisible", "two"],
 )
 def test_a_failure_begins_with_the_lost_attribute_alone(changes, expected, tmp_path, monkeypatch):
     monkeypatch.setattr(Spoiled, "changes", staticmethod(changes))
