@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
 from itertools import islice
@@ -17,7 +18,7 @@ _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threa
 """The packages whose objects are not part of a machine's state."""
 _SCALARS = {"datetime", "decimal"}
 """The packages whose objects show their whole value in their `repr`."""
-_slots_of = lru_cache(maxsize=256)(slots_of)
+_slots_of: Callable[[type], list[str]] = lru_cache(maxsize=256)(slots_of)
 
 
 def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
@@ -111,7 +112,7 @@ def shown_changes(one: object, other: object, event: str, ignored: list[str]) ->
 
 
 def _attribute_of(path: str) -> str:
-    return re.findall(r"self\.(\w*)", path)[0]
+    return re.split(r"\W", path.partition("self.")[2])[0]
 
 
 def _is_beyond_the_listing(path: str, old: dict[str, str], new: dict[str, str]) -> bool:
