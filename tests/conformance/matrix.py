@@ -12,8 +12,8 @@ left to a longer run.
 `--alone [PLUGIN ...]` tests that each plugin of `ALONE` fails exactly one check, and that this
 check passes without the stage that is listed. The first pass, DET-1 and NODES may fail too.
 
-`--alone PLUGIN --without STAGE` tests the same for any stage. The plugin is a broken one of these
-tests, an installed backend, or MODULE:CLASS; `--command` and `--query` give it examples.
+`--alone PLUGIN --without STAGE ...` tests the same for any stages. The plugin is a broken one of
+these tests, an installed backend, or MODULE:CLASS; `--command` and `--query` give it examples.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import json
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from functools import partial, reduce
@@ -72,7 +72,7 @@ ALONE = {
     "AuditsCommandsAsJson": "APPLY-5/attack_at_once",
     "LosesAnAccountWhenItCompacts": "APPLY-4/cut_a_long_log",
     "SnapshotsTheFirstPageOnly": "SNAP-2/renew_a_large_state",
-    "SnapshotsOnePageOfSavings": "SNAP-2/renew_other_collections",
+    "SnapshotsOnePageOfSavings": "SNAP-2/renew_other_collections SNAP-2/renew_beyond_limits",
     "FlushesNoMoreAfterManyChunks": "CRASH-2/kill_after_many_chunks",
     "LoadsAllFilesForASnapshot": "SNAP-4",
     "ResetsByPrefix": "START-2/machines",
@@ -92,7 +92,7 @@ ALONE = {
     "TrimsByPrefix": "STORE-11",
     "RemembersAThousandKeys": "SIZE",
 }
-"""Plugins with the only stage that finds their mistake, or the only clause whose check does."""
+"""Plugins with the only stages that find their mistake, or the only clause whose check does."""
 
 
 def name_of(stage: Stage) -> str:
@@ -104,9 +104,10 @@ def name_of(stage: Stage) -> str:
 STAGE_NAMED = {name_of(stage): stage for stage in STAGES if not isinstance(stage.run, NotBound)}
 
 
-def switched_off(name: str) -> AbstractContextManager[object]:
-    """Return a context manager within which the table lacks one stage."""
-    others = [stage for stage in _stages.STAGES if stage is not STAGE_NAMED[name]]
+def switched_off(*names: str) -> AbstractContextManager[object]:
+    """Return a context manager within which the table lacks some stages."""
+    removed = [STAGE_NAMED[name] for name in names]
+    others = [stage for stage in _stages.STAGES if stage not in removed]
     return mock.patch.object(_stages, "STAGES", others)
 
 
@@ -210,19 +211,21 @@ def blamed(name: str) -> list[str]:
     return found
 
 
-def is_found_alone(name: str, finder: str) -> bool:
-    """Print the checks that fail; tell whether only `finder`, a stage or a clause, fails."""
-    clause = finder.partition("/")[0].replace("SEARCH", "FIRST")
+def is_found_alone(name: str, finders: Sequence[str]) -> bool:
+    """Print the checks that fail; tell whether only `finders`, stages or a clause, fail."""
+    clauses = {finder.partition("/")[0].replace("SEARCH", "FIRST") for finder in finders}
     is_store = name in stores.BROKEN
     failures = store_failures(name) if is_store else machine_failures(name, checks_of(name))
-    tolerated = {"FIRST", "DET-1", "NODES"} - {clause}  # most mistakes fail them
+    tolerated = {"FIRST", "DET-1", "NODES"} - clauses  # most mistakes fail them
     found = [one for one in failures if one[0] not in tolerated]
-    if finder != clause:
-        with switched_off(finder):
-            found += [(f"without {finder}", what) for _, what in machine_failures(name, [clause])]
+    if stages := STAGE_NAMED.keys() & finders:
+        with switched_off(*stages):
+            without = machine_failures(name, sorted(clauses))
+            found += [(f"{clause} without those stages", what) for clause, what in without]
 
-    is_alone = [one for one, _ in found] == [clause]
-    print(f"{name}: {'ok' if is_alone else f'expected only {finder}'}", flush=True)
+    is_alone = {one for one, _ in found} == clauses
+    verdict = "ok" if is_alone else f"expected only {' and '.join(finders)}"
+    print(f"{name}: {verdict}", flush=True)
     for one, what in found:
         print(f"  {one}: {what}", flush=True)
     return is_alone
@@ -269,7 +272,7 @@ def main() -> None:
     )
     parser.add_argument("--stages", nargs="+", type=str.upper, choices=Kind.__members__)
     parser.add_argument("--alone", nargs="*", metavar="PLUGIN")
-    parser.add_argument("--without", metavar="STAGE")
+    parser.add_argument("--without", nargs="+", metavar="STAGE")
     parser.add_argument("--command", action="append", default=[])
     parser.add_argument("--query", action="append", default=[])
     arguments = parser.parse_args()
@@ -279,8 +282,8 @@ def main() -> None:
         return
 
     if arguments.without is not None:
-        if arguments.without not in STAGE_NAMED:
-            parser.error(f"no stage is named {arguments.without!r}; --stages lists them")
+        if unknown := [name for name in arguments.without if name not in STAGE_NAMED]:
+            parser.error(f"no stage is named {', '.join(unknown)}; --stages lists them")
         if not arguments.alone or stores.BROKEN.keys() & arguments.alone:
             parser.error("--without needs --alone with a state machine or an engine")
     elif unknown := [name for name in arguments.alone or () if name not in ALONE]:
@@ -289,7 +292,9 @@ def main() -> None:
     if arguments.alone is not None:
         os.environ[EXAMPLES_VARIABLE] = json.dumps([arguments.command, arguments.query])
         names = arguments.alone or ALONE
-        verdicts = [is_found_alone(name, arguments.without or ALONE[name]) for name in names]
+        verdicts = [
+            is_found_alone(name, arguments.without or ALONE[name].split()) for name in names
+        ]
         sys.exit(not all(verdicts))
 
     with ProcessPoolExecutor(2) as pool:

@@ -61,7 +61,9 @@ def test_no_two_stages_have_one_name():
 
 
 def test_alone_names_only_real_stages_and_clauses():
-    assert {*matrix.ALONE.values()} <= {*matrix.STAGE_NAMED, *CLAUSES, *STORE_CLAUSES}
+    finders = {finder for text in matrix.ALONE.values() for finder in text.split()}
+
+    assert finders <= {*matrix.STAGE_NAMED, *CLAUSES, *STORE_CLAUSES}
 
 
 @pytest.mark.parametrize("kinds", SUBJECTS, ids=lambda kinds: kinds.name)
