@@ -135,6 +135,8 @@ def _grow(trial: Trial, growth: Growth, size: int, lengths: _Lengths) -> int:
         for batch in _batches(size):
             added += _add(replicas, commands[added : added + batch], until_s)
             replicas.compare()
+            if case.findings:  # a command may undo the difference, which a replay would then miss
+                return
             _note_lengths(replicas.steady.machine, lengths)
 
             # Repeat some commands, because a command's result shows whether the machine still has
