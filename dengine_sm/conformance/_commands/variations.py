@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import struct
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from random import Random
 from typing import Any
 
@@ -14,9 +16,12 @@ from dengine_sm.conformance._commands.awkward_values import AMOUNT_TEXTS, COUNTS
 from dengine_sm.conformance._commands.messages import ENCODERS, Field, converted, readings
 
 _MOST_VARIANTS = 120
+_IN_BINARY = re.compile(rb"\xcb(?P<float>.{8})|[\w-]+", re.DOTALL)
+"""A float of MessagePack, or a word in any binary format."""
 
 
-def ordinary_fields(command: bytes) -> list[Field]:
+@lru_cache(maxsize=64)
+def ordinary_fields(command: bytes) -> Sequence[Field]:
     """Return the fields of a command that hold a text, bytes or a number, and so can be varied.
 
     If the command begins with an alphabetic word and has further fields, that word is left out: it
@@ -149,6 +154,8 @@ def alike(text: str) -> list[str]:
 def _typed(field: Field, text: str) -> Any:
     """Return `text` converted to the field's type, or unchanged if that is not possible."""
     kind: Any = {"raw": int, "words": str}.get(field.form, type(field.value))
+    if type(field.value) is kind is int and "." in text:
+        kind = float  # an amount may be a whole number only in the example
     with suppress(ValueError):  # a number cannot take every text
         return converted(text if kind is bytes else kind(text), field.value, field.form)
     return text
@@ -169,6 +176,30 @@ def with_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
         if new := new_for(text_of(field)):
             message = (message or field.message).holding(field.path, _typed(field, new))
     return message.constant if message else command
+
+
+def with_any_texts(command: bytes, new_for: Callable[[str], str | None]) -> bytes:
+    """Do what `with_texts` does, but replace words and floats in a binary command, not bytes."""
+    if all(field.form != "raw" for field in ordinary_fields(command)):
+        return with_texts(command, new_for)
+
+    def replaced(match: re.Match[bytes]) -> bytes:
+        if not match["float"]:
+            return (new_for(match[0].decode()) or "").encode() or match[0]
+        with suppress(ValueError):  # a number cannot take every text
+            (number,) = struct.unpack(">d", match["float"])
+            return b"\xcb" + struct.pack(">d", float(new_for(str(number)) or number))
+        return match[0]
+
+    return _IN_BINARY.sub(replaced, command)
+
+
+def texts_in(commands: Iterable[bytes]) -> list[str]:
+    """Return the distinct values that `with_any_texts` can replace in commands."""
+    texts: list[str] = []
+    for command in commands:
+        with_any_texts(command, texts.append)
+    return [*dict.fromkeys(texts)]
 
 
 def renamed(command: bytes, old: str, new: str) -> bytes:

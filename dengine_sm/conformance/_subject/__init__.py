@@ -15,6 +15,7 @@ example_commands.py    the fields and kinds of the workload's commands
 large_states.py        the commands that add items to the state
 long_logs.py           shortens a long log if commands get slower as the state grows
 shared_histories.py    changes of many items, long texts and related names, for all checks
+rounds.py              the examples with new names and amounts, which arrive unsorted
 last_entries.py        short histories that end in each kind of entry
 size_limits.py         the limits that the author's code sets for its collections
 unequal_snapshots.py   explains why two snapshots have different checksums

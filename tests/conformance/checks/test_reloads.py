@@ -7,15 +7,16 @@ import re
 
 import pytest
 from conformance.command_lines import install, run, run_here
-from conformance.plugins import lives, versions
+from conformance.plugins import lives, orders, versions
 from conformance.trials import after
-from support.variants import with_repeats
+from support.variants import usually, with_repeats
 
 from dengine_sm import connect
 from dengine_sm.conformance._checks.counterparts import lost_answers
 from dengine_sm.conformance._checks.hash_seeds import vary_the_hash_seed
-from dengine_sm.conformance._checks.reloads import reload_and_probe
+from dengine_sm.conformance._checks.reloads import _AllAges, reload_and_probe
 from dengine_sm.conformance._checks.upgrades import check_readable_formats
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._subject.subject import Subject
 
 UPGRADES = {one.__name__: one for one in versions.UPGRADES}
@@ -66,6 +67,52 @@ def test_an_order_that_a_snapshot_loses_is_found_with_its_command(tmp_path):
 @pytest.mark.exhaustive
 def test_a_lost_order_that_no_answer_shows_passes(tmp_path):
     assert after(reload_and_probe, lives.subject_of("Steps"), tmp_path) == ([], [])
+
+
+def probe_all_ages(trial):
+    _AllAges(trial, has_changed=False).probe()
+
+
+def explained_after(part, cls, root):
+    """Run a part of a check on a class, and return its findings with their causes."""
+    findings = []
+
+    def run(trial):
+        trial.shrinking_steps = 0
+        part(trial)
+        findings.extend(with_lost_attributes(trial, found) for found in trial.findings.values())
+
+    after(run, Subject(cls, cls.survives, cls.workload), root)
+    return findings
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "name", with_repeats(orders.BROKEN, ["ExpiresInSortedOrder", "EvictsInReverse", "AddsUpAgain"])
+)
+def test_a_lost_order_or_another_sum_is_found_with_its_attribute_and_a_remedy(name, tmp_path):
+    cls = orders.BROKEN[name]
+
+    (finding,) = explained_after(probe_all_ages, cls, tmp_path)
+
+    assert finding.cause.startswith(f"self.{cls.lost} differs")
+    assert ("save the sum" if cls.lost == "total" else "in their order") in finding.advice
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_the_reloads_try_fractions_where_the_examples_have_whole_amounts(tmp_path):
+    (finding,) = explained_after(reload_and_probe, orders.AddsUpJsonAgain, tmp_path)
+
+    assert finding.cause.startswith("self.total differs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", usually(orders.CORRECT, "ExpiresByAHeap"))
+def test_another_order_or_sum_that_no_answer_shows_passes(name, tmp_path):
+    cls = orders.CORRECT[name]
+
+    assert after(probe_all_ages, Subject(cls, cls.survives, cls.workload), tmp_path) == ([], [])
 
 
 @pytest.mark.slow
