@@ -1,4 +1,15 @@
-"""The search reaches code that needs an earlier answer, or a constant of the code itself."""
+"""The search reaches code that needs an earlier answer, or a constant of the code itself.
+
+Most of these mistakes only need answers to be fed into later commands. `FailsForAWord` and
+`FailsForALength` also need the edits with the code's constants: without them, both pass the whole
+`quick` kit. `FailsAtALimit` then passes it with some seeds.
+
+In `test_rare_faults.py`, the mistakes `rare_change_in_place` and `rare_change_not_synced` need the
+kept histories, which aim a snapshot or a power failure at a rare command. Without those, the checks
+of their clauses pass in `quick`.
+
+No broken machine of the matrix reaches the search, because all of them are key-value machines.
+"""
 
 from __future__ import annotations
 
