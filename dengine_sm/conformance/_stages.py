@@ -229,6 +229,7 @@ STAGES = [
     # A real node would run the commands of a `Machine` again, with their timers.
     Stage("DET-1", determinism.replay_elsewhere, MACHINE),
     Stage("DET-2", determinism.watch_while_applying),
+    Stage("DET-3", determinism.wake_on_deadline, FOUR_METHODS | KEY_VALUE),
     Stage("DET-3", determinism.expire_keys, BUILT_IN | KEY_VALUE),
     Stage("DET-3", determinism.keep_deadlines, CUSTOM),
     Stage("DET-3", NotBound(determinism.NO_DEADLINES), MACHINE),

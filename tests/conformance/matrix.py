@@ -7,7 +7,8 @@
 left to a longer run.
 
 `--stages KIND ...` prints the rows of the kit's table that a subject of those kinds gets, as in
-`--stages four_methods` or `--stages built_in engine`. Each row begins with the name of its stage.
+`--stages four_methods` or `--stages key_value engine`. `engine` alone stands for an engine under
+the built-in key-value machine. Each row begins with the name of its stage.
 
 `--alone [PLUGIN ...]` tests that each plugin of `ALONE` fails exactly one check, and that this
 check passes without the stage that is listed. The first pass, DET-1 and NODES may fail too.
@@ -113,6 +114,9 @@ def switched_off(*names: str) -> AbstractContextManager[object]:
 
 def table_for(kinds: Kind) -> Iterator[str]:
     """Yield a line for each row of the table that a subject of `kinds` may get."""
+    if kinds == Kind.ENGINE:  # an engine is never tested without a machine
+        kinds |= Kind.BUILT_IN
+
     skipped_clause = None
     for stage in STAGES:
         if not stage.kinds & kinds or stage.clause == skipped_clause:

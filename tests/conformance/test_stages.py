@@ -9,11 +9,13 @@ from types import SimpleNamespace
 import pytest
 from conformance import matrix
 from conformance.plugins import broken, engines, ordinary, shop
+from support.leases import Leases
 
 from dengine_sm import Survives
 from dengine_sm.application import Application
-from dengine_sm.conformance import _stages
+from dengine_sm.conformance import Workload, _stages
 from dengine_sm.conformance._application.suite import machine_workload
+from dengine_sm.conformance._checks import determinism
 from dengine_sm.conformance._harness.findings import (
     CLAUSES,
     MACHINE_PROMISES,
@@ -126,3 +128,15 @@ def test_the_printed_table_has_only_the_rows_of_its_kinds():
 
     assert "APPLY-4/large_writes" in {*of_an_engine} - {*of_a_class}
     assert "APPLY-5/look_for_traces" in {*of_a_class} - {*of_an_engine}
+    assert [*matrix.table_for(Kind.ENGINE)] == of_an_engine
+
+
+@pytest.mark.parametrize("workload", [None, Workload("leases", [b"take a 7"], queries=[b"held"])])
+def test_on_deadline_is_tested_with_any_commands(workload, tmp_path, monkeypatch):
+    tested = []
+    monkeypatch.setattr(determinism, "check_deadlines", tested.append)
+    trial = Trial(Subject(Leases, Survives.NOTHING, workload), "quick", tmp_path)
+
+    next(stages_for(trial, "DET-3"))()
+
+    assert tested == [trial]

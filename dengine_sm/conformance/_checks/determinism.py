@@ -36,10 +36,15 @@ def watch_while_applying(trial: Trial) -> None:
             )
 
 
-def keep_deadlines(trial: Trial) -> None:
-    """Test the deadlines of a custom machine, with or without `on_deadline`."""
+def wake_on_deadline(trial: Trial) -> None:
+    """Let the deadlines of a class with `on_deadline` come."""
     if alarm_of(trial.unstarted) is not None:
         check_deadlines(trial)
+
+
+def keep_deadlines(trial: Trial) -> None:
+    """Compare the `next_deadline` of a custom machine that has no `on_deadline`."""
+    if alarm_of(trial.unstarted) is not None:
         return
 
     if not hasattr(trial.unstarted, "next_deadline"):
