@@ -168,7 +168,7 @@ class ClauseChecks(HoldingFixtures):
 
         **Reloads.** A custom machine must give the same answers after a snapshot or a restart, also
         for values in another spelling, such as with leading zeros. Its objects may differ, because
-        a correct `save` may sort. But whatever a node would discard a snapshot for fails, even if
+        a correct `save` may sort. But a snapshot that a node would discard fails the check, even if
         no answer differs.
 
         **Limits.** Each collection grows beyond the integer constants in your code, and a pass
