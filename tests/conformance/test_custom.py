@@ -90,7 +90,7 @@ def test_a_sound_machine_passes(name, clause, tmp_path, fork_server):
 def test_an_answer_of_the_machine_itself_is_not_called_expected(tmp_path):
     trial = Trial(bank_subject("CachesAnswersForEver"), "quick", tmp_path)
 
-    sides = r"a machine that gets no queries: .*\n +a machine that gets them: .*\n +cause +not only"
+    sides = r"a machine that gets no queries: .*\n +a machine that gets them: .*\n +source "
 
     with pytest.raises(pytest.fail.Exception, match=sides) as failure:
         CHECKS["READ-5"](None, trial)

@@ -1016,6 +1016,10 @@ class ResetsByPrefix(DurableBank):
 
     clause, finding = "START-2", "after another was reset"
 
+    def start(self):
+        self.directory.mkdir(exist_ok=True)  # an earlier stage puts a file in its place
+        super().start()
+
     async def reset(self):
         for path in self.directory.parent.glob(f"{self.directory.name}?*/bank"):
             path.unlink()
