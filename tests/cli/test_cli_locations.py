@@ -391,6 +391,14 @@ def test_a_writing_command_waits_for_the_lock_until_its_timeout(monkeypatch):
     cli(*words, "--timeout", "1h")
 
 
+def test_a_configuration_with_another_suffix_is_told_its_suffix():
+    Path("node.conf").write_text('state_machine.backend = "file"\n')
+
+    result = cli("run", "--target", "node.conf", code=3)
+
+    assert "if it is a configuration, let its name end in .toml" in result.stderr
+
+
 def test_the_address_of_a_killed_server_is_not_used():
     fill_shop()
     record = ["127.0.0.1:1", os.uname().nodename, int(Path("data/LOCK").read_text())]
