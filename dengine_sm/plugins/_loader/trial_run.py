@@ -124,6 +124,9 @@ _VALUE_BYTES = 250_000
 _LAST = LogId(1, 2)
 """The id of the last entry that the trial run applies to a machine."""
 
+_OF_FOUR_METHODS = {"generate_snapshot_data": "save", "apply_snapshot_from_file": "load"}
+"""The methods that an adapter calls for these steps."""
+
 _CANNOT_CHECK = "cannot check the state machine {!r}"
 _NO_DATA = (
     "; the entry had no data, like those that a node writes itself: if entry.data is empty, only "
@@ -422,7 +425,7 @@ class _Run:
 
         place = running_at(reversed(calls)) or self._place()
         cause = _FORKED if is_forked_child() else ""
-        return f"{self._step}: still busy after {_TIMEOUT_S:g} s{place}{cause}"
+        return f"{self._step_name()}: still busy after {_TIMEOUT_S:g} s{place}{cause}"
 
     def _place(self) -> str:
         """Return the file and line of the plugin's method that the present step calls."""
@@ -458,7 +461,14 @@ class _Run:
                 self._advice = _SERVER_DOWN
 
         place = raised_at(error) or self._place()
-        self.findings.append(f"{self._step}: {problem.removesuffix(place)}{place}{self._advice}")
+        problem = f"{problem.removesuffix(place)}{place}{self._advice}"
+        self.findings.append(f"{self._step_name()}: {problem}")
+
+    def _step_name(self) -> str:
+        """Return the present step, under the name of the method that the author has written."""
+        if isinstance(self._subject.sample, Adapter):
+            return _OF_FOUR_METHODS.get(self._step, self._step)
+        return self._step
 
     def _begin(self, step: str) -> None:
         self._step = step + self._when

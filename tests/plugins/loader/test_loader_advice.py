@@ -15,6 +15,7 @@ from dengine_sm import (
     NodeBuilder,
     NodeConfig,
     PluginError,
+    SimpleStateMachine,
     StateMachine,
     UnsupportedError,
 )
@@ -57,6 +58,26 @@ def test_a_stub_that_the_node_needs_is_refused(builder, tmp_path, name):
 
     for machine in (cls, cls(tmp_path)):
         assert f"1 place:\n  - {name}: {STUB}" in refusal(builder, machine)
+
+
+@pytest.mark.parametrize("name", ["save", "load"])
+def test_a_class_with_four_methods_is_refused_under_its_own_method(builder, name):
+    class Empty(SimpleStateMachine):
+        def apply(self, command):
+            pass
+
+        def query(self, query):
+            return b""
+
+        def save(self, path):
+            path.write_text("empty")
+
+        def load(self, path):
+            pass
+
+    setattr(Empty, name, lambda self, path: 1 / 0)
+
+    assert f"1 place:\n  - {name}: " in refusal(builder, Empty)
 
 
 async def test_a_machine_with_queries_runs_on_the_other_stubs(builder, caplog):
