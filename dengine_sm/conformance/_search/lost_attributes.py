@@ -2,7 +2,7 @@
 
 A correct machine may differ after a reload, as in a cache. So the history is replayed, and each
 reloaded replica is *given* attributes of a machine that has only applied the log. An attribute is a
-cause if the replicas agree for longer with it than without it.
+cause if the replicas agree for longer with it than without it, and do so each time.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import re
 import shutil
 from ast import literal_eval
 from collections.abc import Collection
+from contextlib import suppress
 from functools import partial
 
 import attrs
@@ -26,8 +27,11 @@ from dengine_sm.conformance._subject.replicas import RESTARTED, Replicas
 from dengine_sm.conformance._subject.subject import key_reads, query_reads
 from dengine_sm.conformance._subject.trial import Case, Trial
 
-_INSTALL = "generate_snapshot_data and apply_snapshot_from_file"
 _SHORT = 50
+_CONFIRMATIONS = 4
+"""How often a short history must show the same effect of the attributes again. With a race, or
+with randomness in a native library, the replicas may agree by chance.
+"""
 
 
 def with_lost_attributes(trial: Trial, finding: Finding) -> Finding:
@@ -42,9 +46,7 @@ def with_lost_attributes(trial: Trial, finding: Finding) -> Finding:
     if None not in steps or is_ours or finding.cause or finding.has_hung:
         return finding
 
-    reads: Reads = {}
-    if read := re.fullmatch(r"""(handle_query|get)\((b'.*'|b".*")\)""", finding.read):
-        reads = (key_reads if read[1] == "get" else query_reads)([literal_eval(read[2])])
+    reads = _reads_named(finding.read)
     changes: dict[str, str] = {}
 
     def agreed_steps(given: Collection[str]) -> int:
@@ -62,10 +64,23 @@ def with_lost_attributes(trial: Trial, finding: Finding) -> Finding:
             for name in needed[::-1]:
                 fewer = [other for other in needed if other != name]
                 needed = fewer if fewer and agreed_steps(fewer) >= best else needed
+
+            for _ in range(_CONFIRMATIONS if len(steps) <= 2 * _SHORT else 1):
+                if agreed_steps(()) != unaided or agreed_steps(needed) < best:
+                    return finding
+
             lines = [changes[name] for name in needed if changes[name]]
             cause = "\n".join(lines or (f"self.{name} differs after a reload" for name in needed))
             return attrs.evolve(finding, cause=cause)
     return finding
+
+
+def _reads_named(name: str) -> Reads:
+    """Return the query or the `get` with this name, which the workload may lack."""
+    if read := re.fullmatch(r"""(handle_query|get)\((b'.*'|b".*")\)""", name):
+        with suppress(SyntaxError, ValueError):  # a read of the workload may have any name
+            return (key_reads if read[1] == "get" else query_reads)([literal_eval(read[2])])
+    return {}
 
 
 @attrs.define(slots=False)
@@ -98,7 +113,7 @@ class _Aided(Replicas):
 
         machine = self.others[name].machine
         if not self.given:
-            event = _INSTALL if name != RESTARTED else "a kill" if self._is_killed else "a restart"
+            event = self._event(name)
             lines = objects.shown_changes(self.steady.machine, machine, event, self._unique)
             self.changes |= {key: line or self.changes.get(key, "") for key, line in lines.items()}
             return
@@ -107,6 +122,14 @@ class _Aided(Replicas):
         for attribute, value in attributes_of(authors_object(donor.machine)).items():
             if attribute in self.given:
                 object.__setattr__(authors_object(machine), attribute, value)
+
+    def _event(self, name: str) -> str:
+        """Return the words for the reload of the replica `name`."""
+        if name == RESTARTED:
+            return "a kill" if self._is_killed else "a restart"
+        if self.steady.has_four_methods:
+            return "save and load"
+        return "generate_snapshot_data and apply_snapshot_from_file"
 
     def compare(self) -> None:
         super().compare()

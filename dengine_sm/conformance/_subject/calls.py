@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
 
 import attrs
 
@@ -26,20 +25,37 @@ _OF_FOUR_METHODS = {
     "stop()": "the object is discarded",
     "stop fails": "close fails",
     "at its last_applied()": "after the same entries",
+    "at last_applied()": "after entry",
+    "between two last_applied()": "beside commands",
 }
 """What each call of the adapter means to the author of a class with four methods."""
 _OF_THE_ADAPTER = re.compile(rf"(?<![\w./'])({'|'.join(map(re.escape, _OF_FOUR_METHODS))})(?!\w)")
+_AUTHORS_TEXT = re.compile(r"""\bb['"]|\bapply\(|without the rejected |' applies |\Z""")
+"""Matches where a line begins to quote a command, a query or an answer, or else its end."""
 
 
 def with_four_methods(finding: Finding) -> Finding:
-    """Return a finding that names the author's methods in place of the adapter's."""
+    """Return a finding that names the author's methods in place of the adapter's.
 
-    def renamed(text: str) -> str:
-        return _OF_THE_ADAPTER.sub(lambda call: _OF_FOUR_METHODS[call[0]], text)
+    The author's own texts stay as they are, even if they have a word such as `start()`.
+    """
+    return attrs.evolve(
+        finding,
+        what=_renamed(finding.what),
+        expected=_with_query(finding.expected),
+        observed=_with_query(finding.observed),
+        history=[*map(_renamed, finding.history)],
+    )
 
-    names = "what", "expected", "observed", "cause"
-    texts: dict[str, Any] = {name: renamed(getattr(finding, name)) for name in names}
-    return attrs.evolve(finding, history=[*map(renamed, finding.history)], **texts)
+
+def _renamed(line: str) -> str:
+    end = next(_AUTHORS_TEXT.finditer(line)).start()
+    return _OF_THE_ADAPTER.sub(lambda call: _OF_FOUR_METHODS[call[0]], line[:end]) + line[end:]
+
+
+def _with_query(answer: str) -> str:
+    """Rename the read with which an answer may begin. The rest may be any text of the author."""
+    return re.sub(r"\Ahandle_query\(", "query(", answer)
 
 
 class ChunkCall(str):

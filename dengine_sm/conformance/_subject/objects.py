@@ -16,6 +16,8 @@ from dengine_sm.conformance._harness.findings import shown_apart
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
 """The packages whose objects are not part of a machine's state."""
+_NO_HIDDEN_STATE = _NO_STATE | {"queue", "_queue"}
+"""The packages whose objects hide no state: a queue either shows its items, or feeds a thread."""
 _SCALARS = {"datetime", "decimal"}
 """The packages whose objects show their whole value in their `repr`."""
 _slots_of: Callable[[type], list[str]] = lru_cache(maxsize=256)(slots_of)
@@ -41,7 +43,7 @@ def objects_of(machine: object, most_items: int = 200) -> dict[str, str]:
                 objects[path] = repr(value)
                 continue
 
-            package = type(value).__module__.partition(".")[0]
+            package = _package_of(value)
             kind = type(value).__name__
             objects[path] = repr(value) if package in _SCALARS else f"of type {kind}"
             if package in _NO_STATE | _SCALARS or callable(value) or isinstance(value, ModuleType):
@@ -83,7 +85,8 @@ def changed(old: dict[str, str], new: dict[str, str]) -> list[str]:
 def shown_changes(one: object, other: object, event: str, ignored: list[str]) -> dict[str, str]:
     """Return a line for each attribute that says how `event` has changed it, or else is empty.
 
-    The paths in `ignored` are left out, and so is an attribute that differs only in them.
+    The paths in `ignored` are left out, and so is an attribute that differs only in them. An
+    unchanged attribute that cannot hide any state, such as a lock or a path, is left out too.
     """
     old, new = (objects_of(machine, 20_000) for machine in (one, other))
     paths = defaultdict(list)
@@ -97,7 +100,11 @@ def shown_changes(one: object, other: object, event: str, ignored: list[str]) ->
         return is_absent, old.get(path, "").startswith("of type"), ".keys()" in path
 
     unique = {*map(_attribute_of, ignored)}
-    lines = {name: "" for name in attributes_of(authors_object(one)) if name not in unique}
+    lines = {
+        name: ""
+        for name, value in attributes_of(authors_object(one)).items()
+        if name not in unique and _package_of(value) not in _NO_HIDDEN_STATE
+    }
     for name, differing in paths.items():
         # If a key is missing, the later keys have only moved up.
         missing = [path for path in differing if ".keys()" in path and path not in new]
@@ -109,6 +116,10 @@ def shown_changes(one: object, other: object, event: str, ignored: list[str]) ->
         part = "it" if path == f"self.{name}" else path
         lines[name] = f"self.{name} differs{how} after {event}: {part} was {was}, and is {now}"
     return lines
+
+
+def _package_of(value: object) -> str:
+    return type(value).__module__.partition(".")[0]
 
 
 def _attribute_of(path: str) -> str:

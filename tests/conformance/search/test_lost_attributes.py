@@ -12,9 +12,11 @@ import pytest
 
 from dengine_sm import BaseStateMachine, SimpleStateMachine, Survives
 from dengine_sm.conformance import Workload
+from dengine_sm.conformance._checks import trial_installs
 from dengine_sm.conformance._checks.queries import change_nothing
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
+from dengine_sm.conformance._subject.calls import with_four_methods
 from dengine_sm.conformance._subject.divergence import replay
 from dengine_sm.conformance._subject.subject import Subject, query_reads
 from dengine_sm.conformance._subject.trial import Trial
@@ -175,6 +177,52 @@ def test_no_attribute_is_blamed_for_a_failure_with_another_cause(machine, observ
     assert cause_of(trial, finding) == ""
 
 
+class TossesACoin(Ledger):
+    coin = random.Random()
+
+    def apply(self, command):
+        super().apply(command)
+        return b"%d" % (self.coin.random() < 0.3)
+
+
+def test_no_attribute_is_blamed_if_the_replicas_agree_by_chance(tmp_path):
+    TossesACoin.coin.seed(1)
+    trial = trial_of(TossesACoin, tmp_path)
+    finding = Finding("a result", "0", "1", clause="SNAP-2", steps=STEPS)
+
+    causes = {with_lost_attributes(trial, finding).cause for _ in range(8)}
+
+    assert causes == {""}
+
+
+class LoadsNoFile(Ledger):
+    def __init__(self, directory):
+        super().__init__()
+        self.file = directory / "latest"
+        self.file.touch()
+
+    def apply(self, command):
+        self.file.write_bytes(command)
+
+    def query(self, query):
+        return self.file.read_bytes()
+
+
+def test_a_path_is_not_blamed_for_the_content_of_its_file(tmp_path):
+    trial = trial_of(LoadsNoFile, tmp_path)
+
+    finding, _ = replay(trial, STEPS, {})
+
+    assert cause_of(trial, finding) == ""
+
+
+def test_a_read_may_have_a_name_that_only_begins_like_a_call(tmp_path):
+    name = "get(b'a') and get(b'b')"
+    finding = Finding("the state", "1", "2", clause="SNAP-2", steps=STEPS, read=name)
+
+    assert with_lost_attributes(trial_of(Ledger, tmp_path), finding) == finding
+
+
 def test_a_correct_machine_gets_no_cause(tmp_path):
     trial = trial_of(Ledger, tmp_path)
 
@@ -197,6 +245,28 @@ def test_a_failure_and_its_report_name_the_four_methods(tmp_path):
     for text in str(failure.value), json.dumps(dict(trial.properties)["findings"]):
         assert "query(each query)" in text
         assert "handle_query" not in text
+
+
+def test_the_texts_of_the_author_are_not_renamed():
+    quotes = [
+        "apply(b'timer start()')",
+        "another machine: apply(stop())",
+        "without the rejected reset(), the replicas agree",
+    ]
+    finding = Finding(
+        "the state, compared at its last_applied()",
+        "handle_query(b'a reset()') = b'do start()'",
+        "ValueError: call start() first",
+        history=[*quotes, "the read begins at last_applied() 3", "handle_query(b'a stop()')"],
+        cause="self.last differs after save and load: it was 'a stop()', and is ''",
+    )
+
+    assert with_four_methods(finding) == attrs.evolve(
+        finding,
+        what="the state, compared after the same entries",
+        expected="query(b'a reset()') = b'do start()'",
+        history=[*quotes, "the read begins after entry 3", "query(b'a stop()')"],
+    )
 
 
 class HidesItsCount(SimpleStateMachine):
@@ -222,6 +292,14 @@ def test_unequal_snapshots_name_an_attribute_that_no_answer_shows(tmp_path):
     cause = cause_of(trial_of(HidesItsCount, tmp_path), finding)
 
     assert cause == "self.count differs after save and load: it was 1, and is 0"
+
+
+def test_a_snapshot_that_a_node_discards_begins_with_the_loss_and_not_the_remedy(tmp_path):
+    trial = trial_of(HidesItsCount, tmp_path)
+
+    (finding,) = trial_installs._findings_after(trial, LOG)
+
+    assert finding.cause == "self.count has changed, but loads as in the empty state"
 
 
 class FlushesNoCount(BaseStateMachine):
