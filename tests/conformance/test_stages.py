@@ -140,3 +140,17 @@ def test_on_deadline_is_tested_with_any_commands(workload, tmp_path, monkeypatch
     next(stages_for(trial, "DET-3"))()
 
     assert tested == [trial]
+
+
+@pytest.mark.slow
+def test_the_check_of_memory_reports_a_constructor_that_raises(tmp_path):
+    def create(directory):
+        raise ValueError("no licence")
+
+    workload = Workload("notes", [b"add a"], queries=[b"all"])
+    trial = Trial(Subject(create, Survives.KILL, workload), "quick", tmp_path)
+
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception), match="no licence") as end:
+        CHECKS["SNAP-4"](None, trial)
+
+    assert end.type is pytest.fail.Exception

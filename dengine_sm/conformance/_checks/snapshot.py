@@ -100,6 +100,11 @@ def compare_replicas(trial: Trial) -> None:
 def measure_memory(trial: Trial) -> None:
     """Measure the memory of processes that write and install a snapshot of a large state."""
     if (items := _large_items(trial)) is None:
+        with trial.case() as case:
+            case.open()  # the state may not grow because the machine does not even start
+        if trial.findings:
+            return
+
         what = "the memory for a snapshot of a large state"
         trial.partly_tested(what, _LONG_TEXT if growth_of(trial) else REMEDY)
         return
