@@ -16,8 +16,10 @@ from dengine_sm.conformance._harness.findings import shown_apart
 
 _NO_STATE = {"dengine_sm", "asyncio", "concurrent", "logging", "pathlib", "threading"}
 """The packages whose objects are not part of a machine's state."""
-_NO_HIDDEN_STATE = _NO_STATE | {"queue", "_queue"}
-"""The packages whose objects hide no state: a queue either shows its items, or feeds a thread."""
+_NO_HIDDEN_STATE = _NO_STATE | {"_asyncio", "_thread", "queue", "_queue"}
+"""The packages whose objects hide no state. A lock is of `_thread`, and a future of `_asyncio`. A
+queue either shows its items, or feeds a thread.
+"""
 _SCALARS = {"datetime", "decimal"}
 """The packages whose objects show their whole value in their `repr`."""
 _slots_of: Callable[[type], list[str]] = lru_cache(maxsize=256)(slots_of)

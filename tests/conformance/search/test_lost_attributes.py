@@ -155,6 +155,38 @@ def test_a_failure_begins_with_the_lost_attribute_alone(changes, expected, tmp_p
     assert expected == cause_of(trial, attrs.evolve(finding, steps=STEPS))
 
 
+class NotifiesUnderItsLock(Ledger):
+    def __init__(self):
+        super().__init__()
+        self._changed = threading.Condition(self._lock)
+
+    def apply(self, command):
+        with self._lock:
+            self._changed.notify_all()
+            return super().apply(command)
+
+    def spoil(self):
+        self._dice = random.Random(1)
+
+
+def test_a_replica_keeps_its_own_lock_while_the_cause_is_named(tmp_path):
+    trial = trial_of(NotifiesUnderItsLock, tmp_path)
+
+    finding, _ = replay(trial, STEPS, {})
+
+    assert cause_of(trial, finding) == "self._dice differs after a reload"
+
+
+@pytest.mark.parametrize(
+    ("was", "now"),
+    [("'it differs in its order now'", "''"), ("'was 0.6, and is 0.6'", "''"), ("2.0", "2")],
+)
+def test_a_value_that_is_neither_reordered_nor_rounded_gets_no_advice(was, now):
+    cause = f"self.last differs after save and load: it was {was}, and is {now}"
+
+    assert Finding("the state", "1", "2", cause=cause).advice == ""
+
+
 class HasAClock(Ledger):
     def apply(self, command):
         super().apply(command)
