@@ -99,7 +99,8 @@ def shown_changes(one: object, other: object, event: str, ignored: list[str]) ->
     def rank(path: str) -> tuple[bool, bool, bool]:
         """Put a changed value first. A correct machine may sort keys, or load a tuple as a list."""
         is_absent = path not in old or path not in new
-        return is_absent, old.get(path, "").startswith("of type"), ".keys()" in path
+        has_other_type = not is_absent and old[path].startswith("of type")
+        return is_absent, has_other_type, ".keys()" in path
 
     unique = {*map(_attribute_of, ignored)}
     lines = {

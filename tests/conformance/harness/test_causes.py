@@ -22,6 +22,7 @@ from dengine_sm.conformance import Workload
 from dengine_sm.conformance._engine.operations import in_engine_terms
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.conformance._harness.watchdog import SAMPLES, Watchdog
+from dengine_sm.conformance._search.lost_attributes import with_lost_attributes
 from dengine_sm.conformance._subject.divergence import blame
 from dengine_sm.conformance._subject.source import clause_of_hang
 from dengine_sm.conformance._subject.subject import Subject
@@ -53,7 +54,7 @@ class Job:
         ({"b": 1, "a": 2}, {"a": 2, "b": 1}, "self.jobs.keys()[0] was 'b', and is 'a'"),
         ({"b": (1,), "a": (2,)}, {"a": [3], "b": [1]}, "self.jobs['a'][0] was 2, and is 3"),
         ([{1}], [[1]], "self.jobs[0] was of type set, and is of type list"),
-        (defaultdict(int), {}, "self.jobs was of type defaultdict, and is of type dict"),
+        (defaultdict(int), {}, "it was of type defaultdict, and is of type dict"),
         (deque(maxlen=3), deque(), "self.jobs.maxlen was 3, and is None"),
         ([Job(Decimal(1))], [Job(1.0)], "self.jobs[0].price was Decimal('1'), and is 1.0"),
         ([*range(1001)], [*range(1000)], "self.jobs[1000] was 1000, and is absent"),
@@ -77,9 +78,11 @@ def test_a_difference_after_a_reload_names_the_item(tmp_path, saved, loaded, wor
 
     with closing(Trial(Subject(Mine, Survives.NOTHING, WORKLOAD), "quick", tmp_path)) as trial:
         finding = blame(trial, [Entry(1, 1, 1, 1, b"fill"), None], None)
+        cause = with_lost_attributes(trial, finding).cause
 
-    assert any(line.endswith(words) for line in finding.history), finding.history
-    assert "self.file" not in str(finding.history)
+    assert cause.startswith("self.jobs differs")
+    assert cause.endswith(words)
+    assert "self.file" not in cause
 
 
 def test_a_difference_after_a_restart_names_the_item(tmp_path):
@@ -90,9 +93,9 @@ def test_a_difference_after_a_restart_names_the_item(tmp_path):
 
     entry = Entry(1, 1, 1, 1, b'{"op": "open", "name": "ann", "note": ""}')
     with closing(Trial(Subject(Mine, Mine.survives, Mine.workload), "quick", tmp_path)) as trial:
-        history = "\n".join(blame(trial, [entry, None], None).history)
+        cause = with_lost_attributes(trial, blame(trial, [entry, None], None)).cause
 
-    assert "after the restart: self.state[1]['ann'] was of type list, and is absent" in history
+    assert "after a restart: self.state[1]['ann'] was of type list, and is absent" in cause
 
 
 def test_a_call_that_waits_has_its_inner_frame_and_the_commands_up_to_it(tmp_path):
