@@ -102,7 +102,10 @@ class RenewsInSortedOrder(ExpiresInSortedOrder):
 
 
 class ExpiresByAHeap(ExpiresInSortedOrder):
-    """Its dict loads in another order, and its heap in another layout, but neither matters."""
+    """A correct machine, which expires its items by a heap of their times.
+
+    After `load`, its dict has another order and its heap another layout. No answer depends on that.
+    """
 
     lost = None
 
