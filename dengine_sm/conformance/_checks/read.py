@@ -103,7 +103,10 @@ def put_odd_rows(trial: Trial) -> None:
     # The bytes are random, because an engine's limit may apply after compression.
     rows |= {trial.rng.randbytes(size): b"long key" for size in (most_key, most_key + 1)}
     noise = trial.rng.randbytes(min(most_value, trial.effort(5, 64, 1024) << 20))
-    rows |= {b"v0": noise.ljust(most_value, b"\0"), b"v1": bytes(most_value + 1)}
+    # Few keys precede the longest value. An engine may store it in one block with the rows before
+    # it, and then unpacks it again for each of those rows.
+    rows[b"\0\0"] = noise.ljust(most_value, b"\0")
+    rows[b"too long"] = bytes(most_value + 1)
 
     with trial.case([[(encode_command(Put(*row)), 0) for row in rows.items()]]) as case:
         driver = case.open()
