@@ -1,10 +1,19 @@
-"""The conformance kit, on three members."""
+"""The conformance kit, on one member, or on three in a longer run."""
 
 from __future__ import annotations
 
 import pytest
+from etcd_machinery import members
+from support.effort import EFFORT
 
 from dengine_sm.conformance import LogStoreTests
+
+
+@pytest.fixture(scope="module")
+def etcd(tmp_path_factory):
+    """One member usually suffices, since test_peers_conformance.py has this store on three."""
+    with members(tmp_path_factory.mktemp("etcd"), 1 if EFFORT == 1 else 3) as etcd:
+        yield etcd
 
 
 @pytest.mark.slow
