@@ -16,6 +16,15 @@ from support.peers import local_peers
 _PREFIXES = itertools.count()
 
 
+def pytest_itemcollected(item):
+    """Mark the kit on `peers` for `make test-peers`, except its check of whole nodes.
+
+    That check calls etcd as the others do, and tests/cluster/test_faults.py has nodes there.
+    """
+    if item.path.name == "test_peers_conformance.py" and item.name != "test_clause[nodes]":
+        item.add_marker(pytest.mark.newer_etcd)
+
+
 @pytest.fixture(scope="module")
 def three_members(tmp_path_factory):
     with members(tmp_path_factory.mktemp("etcd"), 3) as etcd:

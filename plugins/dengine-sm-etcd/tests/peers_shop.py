@@ -37,13 +37,13 @@ def record_of(peers, number):
 
 
 @contextmanager
-def selling(url):
+def selling(url, pause_s=0.02):
     """Yield a connection that sells all the time; no sale may fail, be lost or be doubled."""
     stop = threading.Event()
 
     def keep_selling():
         sold = shop.execute(Shop.sell)
-        while not stop.wait(0.02):
+        while not stop.wait(pause_s):
             sold += 1
             assert shop.execute(Shop.sell) == sold
         return sold

@@ -26,7 +26,7 @@ from dengine_sm.kv import Put, encode_command
 from dengine_sm.log.store import Member, Place
 from dengine_sm.plugin_support import log_options
 
-pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
+pytestmark = pytest.mark.slow
 
 GUIDE = Path(__file__).parents[3] / "docs/operate/peers.md"
 
@@ -37,6 +37,7 @@ def peers(tmp_path_factory):
         yield peers.found()
 
 
+@pytest.mark.newer_etcd
 async def test_a_snapshot_beyond_its_share_is_reported_long_before_the_quota(peers, caplog):
     url = peers.url(log="large")
     warning = "but its share of the quota is 12.8 MiB"
@@ -61,6 +62,7 @@ async def test_a_snapshot_beyond_its_share_is_reported_long_before_the_quota(pee
     assert re.search(f"{warning}.*quota_bytes in the hosts' URL.*PostgreSQL", await status())
 
 
+@pytest.mark.newer_etcd
 async def test_a_member_is_not_defragmented_while_it_takes_writes(tmp_path):
     with one_member(tmp_path) as etcd:
         async with etcd.opened() as store:
@@ -134,6 +136,7 @@ async def until_it_calls(store, state):
     return await until_async(look, state, interval_s=0.05)
 
 
+@pytest.mark.newer_etcd
 async def test_calls_follow_the_leader_unless_it_has_returned_damage(peers, monkeypatch):
     async with following(peers, monkeypatch) as store, cluster_of(peers) as cluster:
         first = await until_it_calls(store, "leader")
@@ -149,6 +152,7 @@ async def test_calls_follow_the_leader_unless_it_has_returned_damage(peers, monk
         assert await until_it_calls(store, "follower") != leader
 
 
+@pytest.mark.newer_etcd
 async def test_a_node_does_not_return_at_once_to_a_leader_that_has_failed(peers, monkeypatch):
     async with following(peers, monkeypatch) as store:
         leader = await until_it_calls(store, "leader")
@@ -164,6 +168,7 @@ async def test_a_node_does_not_return_at_once_to_a_leader_that_has_failed(peers,
         await until_it_calls(store, "leader")
 
 
+@pytest.mark.newer_etcd
 async def test_a_healthy_host_is_greeted_again_only_when_it_stops_voting(peers, monkeypatch):
     greeted = []
     greet = Cluster.greet

@@ -11,8 +11,6 @@ from support.peers import local_peers
 from dengine_sm.conformance import LogStoreTests
 from dengine_sm.plugin_support import log_options
 
-pytestmark = pytest.mark.newer_etcd
-
 
 @pytest.fixture(scope="module")
 def peers(tmp_path_factory):

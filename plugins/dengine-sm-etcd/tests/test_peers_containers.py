@@ -20,8 +20,6 @@ from support.probes import probe
 from dengine_sm import ConfigError
 from dengine_sm.plugin_support import log_options
 
-pytestmark = pytest.mark.newer_etcd
-
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files to others")
 
 
@@ -52,7 +50,7 @@ def test_a_code_founds_one_cluster_on_exactly_its_disks(peers):
     assert sell(peers.url()) == 1
     assert "already" in found(peers.url(2), code)
     peers.kill(2)
-    until(lambda: is_ready(peers, 0))
+    until(lambda: is_ready(peers, 0), interval_s=0.3)
     assert (is_ready(peers, 2), sell(peers.url())) == (False, 2)
     peers.kill(1)
     assert not is_ready(peers, 0)

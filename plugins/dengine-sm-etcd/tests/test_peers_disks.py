@@ -14,8 +14,6 @@ from support.polling import until
 
 from dengine_sm._rpc.etcd import pb
 
-pytestmark = pytest.mark.newer_etcd
-
 
 def count_of(peers, number, known_to):
     disk_id = record_of(peers, number).disk_id
@@ -83,6 +81,7 @@ async def compact_all(peers):
 
 
 @pytest.mark.slow
+@pytest.mark.newer_etcd
 def test_verify_finds_the_member_with_a_flipped_bit(peers):
     first, *others = hosts = [*map(peers.found().host, range(3))]
     with selling(peers.url()):

@@ -16,6 +16,7 @@ from dengine_sm_etcd._peers.quota import Quota
 from dengine_sm_etcd._peers.secret import Secret, new_line, read_secret
 from peers_shop import Shop, cluster_of, record_of, sell, selling
 from support.cli import cli, cli_async, cli_json
+from support.effort import EFFORT
 from support.peers import CLI, local_peers
 from support.polling import until, until_async
 
@@ -26,7 +27,7 @@ from dengine_sm.config import LogSection
 from dengine_sm.errors import DEngineError
 from dengine_sm.kv import Put, encode_command
 
-pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
+pytestmark = pytest.mark.slow
 
 
 def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority(peers):
@@ -49,10 +50,11 @@ def test_the_first_start_needs_all_hosts_with_one_list_and_later_ones_a_majority
     peers.start(0, 2)
     peers.until_voting(0, 2)
     (killed := peers.etcd(0)).kill()
-    until(lambda: peers.etcd(0) not in (None, killed))
+    until(lambda: peers.etcd(0) not in (None, killed), interval_s=0.3)
     assert sell(peers.url()) == 2
 
 
+@pytest.mark.newer_etcd
 def test_kills_at_each_stage_of_the_founding_end_in_one_cluster(peers):
     peers.init()
     peers.start(0, 1, 2)
@@ -67,6 +69,7 @@ def test_kills_at_each_stage_of_the_founding_end_in_one_cluster(peers):
     assert sell(peers.url()) == 1
 
 
+@pytest.mark.newer_etcd
 def test_a_lost_wal_makes_a_client_until_its_member_is_removed(peers, caplog):
     peers.found()
     disk_id = record_of(peers, 2).disk_id
@@ -82,7 +85,7 @@ def test_a_lost_wal_makes_a_client_until_its_member_is_removed(peers, caplog):
         assert shop.execute(Shop.sell) == 1
         until(lambda: remedy in caplog.text)
         until(lambda: "log_missing_members 1.0" in shop.metrics(), interval_s=0.3)
-        until(lambda: remedy in cli("status", "--target", peers.url(2)).output)
+        until(lambda: remedy in cli("status", "--target", peers.url(2)).output, interval_s=0.3)
 
         assert "revokes no secret" in peers.remove(2).output
         until(lambda: "log_missing_members 0.0" in shop.metrics(), interval_s=0.3)
@@ -98,6 +101,7 @@ async def add_learner(peers, number):
         await cluster.add_learner(peers.host(number), quorum)
 
 
+@pytest.mark.newer_etcd
 def test_five_hosts_recover_from_two_lost_disks_and_an_interrupted_join(tmp_path):
     with local_peers(tmp_path, size=5, name="localhost") as peers:
         assert sell(peers.found().url()) == 1
@@ -116,9 +120,13 @@ def test_five_hosts_recover_from_two_lost_disks_and_an_interrupted_join(tmp_path
         assert sell(peers.url()) == 2
 
 
+@pytest.mark.newer_etcd
 def test_three_hosts_grow_to_five_and_shrink_again_while_they_serve(peers):
     three = [0, 1, 2]
     five = [0, 1, 2, 3, 4]
+
+    def is_healthy():
+        return not cli("peers", "status", peers.url(), code=None).exit_code
 
     def restart_three_with(listed):
         for number in three:
@@ -126,10 +134,10 @@ def test_three_hosts_grow_to_five_and_shrink_again_while_they_serve(peers):
             peers.listed = listed
             peers.start(number)
             peers.listed = three
-            until(lambda: not cli("peers", "status", peers.url(), code=None).exit_code)
+            until(is_healthy, interval_s=0.5)
         peers.listed = listed
 
-    with selling(peers.found().url()) as shop:
+    with selling(peers.found().url(), pause_s=0.2 if EFFORT == 1 else 0.02) as shop:
         restart_three_with(five)
         assert sell(peers.url(log="other")) == 1
         peers.start(3, 4)
@@ -151,6 +159,7 @@ def test_three_hosts_grow_to_five_and_shrink_again_while_they_serve(peers):
         peers.kill(0)
 
 
+@pytest.mark.newer_etcd
 def test_a_host_gets_a_successor_and_its_old_disk_is_refused(peers):
     assert sell(peers.found().url()) == 1
     peers.kill(2)
@@ -175,6 +184,7 @@ def test_a_host_gets_a_successor_and_its_old_disk_is_refused(peers):
     assert sell(peers.url()) == 2
 
 
+@pytest.mark.newer_etcd
 def test_damaged_files_are_refused_and_kept(peers):
     peers.found().kill(2)
     [wal] = peers.data(2).glob("etcd/member/wal/*.wal")
@@ -189,6 +199,7 @@ def test_damaged_files_are_refused_and_kept(peers):
     peers.remove(2)
 
 
+@pytest.mark.newer_etcd
 def test_a_directory_that_a_leader_has_found_outdated_stays_refused(peers):
     """Only etcd's files go back, so the keeper has to recognize the words of etcd's output."""
     peers.found()
@@ -218,6 +229,7 @@ def test_a_directory_that_a_leader_has_found_outdated_stays_refused(peers):
     assert peers.etcd(number) is None
 
 
+@pytest.mark.newer_etcd
 def test_a_survivor_is_salvaged_into_a_new_cluster(peers):
     assert sell(peers.found().url()) == 1
     peers.until_voting()  # so the survivor has applied that
@@ -249,6 +261,7 @@ def has_text(peers, text):
     return any(text.encode() in one.read_bytes() for one in files)
 
 
+@pytest.mark.newer_etcd
 def test_the_remedy_that_purge_names_leaves_no_erased_value(peers):
     sell(peers.found().url(), "erased@example.org")
     sell(peers.url(), "kept@example.org")
@@ -299,6 +312,7 @@ def cluster_version(peers):
         return json.load(connection.getresponse())["etcdcluster"]
 
 
+@pytest.mark.newer_etcd
 def test_rolling_restarts_upgrade_etcd(peers):
     if not (folders := os.environ.get("NEWER_ETCDS")):
         pytest.skip("needs NEWER_ETCDS, the folders of the next minor releases, as in PATH")
@@ -365,6 +379,7 @@ async def until_outcome(node, text):
     return await until_async(look, text, interval_s=0.3)
 
 
+@pytest.mark.newer_etcd
 async def test_keepers_free_a_full_quota_unless_live_data_fills_it(tmp_path):
     with local_peers(tmp_path, options="&quota_bytes=16MiB") as peers:
         await asyncio.to_thread(peers.found)
@@ -414,6 +429,7 @@ def has_ipv6():
     return False
 
 
+@pytest.mark.newer_etcd
 def test_a_host_is_closed_to_others(tmp_path, monkeypatch):
     monkeypatch.setenv("ETCD_LISTEN_METRICS_URLS", "http://127.0.0.1:0")
     name = "[::1]" if has_ipv6() else "127.0.0.1"

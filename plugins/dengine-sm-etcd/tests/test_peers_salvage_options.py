@@ -9,7 +9,7 @@ from support.peers import CLI, local_peers
 from dengine_sm import connect
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 
-pytestmark = [pytest.mark.slow, pytest.mark.newer_etcd]
+pytestmark = pytest.mark.slow
 
 MODULE = """
 from dataclasses import dataclass

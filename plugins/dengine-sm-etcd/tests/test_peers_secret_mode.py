@@ -7,8 +7,6 @@ import pytest
 from cluster.namespaces import why_unavailable
 from dengine_sm_etcd._peers.secret import warning_on_mode
 
-pytestmark = pytest.mark.newer_etcd
-
 PRINT_WARNINGS = """
 import pathlib, sys
 from dengine_sm_etcd._peers.secret import warning_on_mode

@@ -91,7 +91,7 @@ def test_a_keeper_serves_all_workers_and_logs_and_ends_after_the_last(peers):
     assert (counts(peers, "other log")[0], peers.keeper(0)) == (1, keeper)
 
     keeper.kill()
-    until(lambda: peers.keeper(0) not in (None, keeper))
+    until(lambda: peers.keeper(0) not in (None, keeper), interval_s=0.3)
     peers.until_voting()
 
     peers.processes["standby"].kill()
@@ -109,7 +109,10 @@ def test_a_keeper_gives_way_to_new_settings_and_to_the_command_member(peers):
     start_worker(peers, "new", peers.url(0) + "&quota_bytes=1000000000")
     until_sold(peers, "new")
     worker.kill()
-    until(lambda: "=1000000000" in str((etcd := peers.etcd(0)) and etcd.as_dict(["cmdline"])))
+    until(
+        lambda: "=1000000000" in str((etcd := peers.etcd(0)) and etcd.as_dict(["cmdline"])),
+        interval_s=0.3,
+    )
 
     peers.start(0)
     peers.until_printed(0, "its member votes")
