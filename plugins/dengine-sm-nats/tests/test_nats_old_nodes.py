@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from contextlib import ExitStack
 
@@ -15,6 +16,12 @@ from dengine_sm.config import ServerSection, StateMachineSection
 from dengine_sm.node._session import open_session
 
 NEW = Release()
+READ_EACH = """
+import asyncio, shop, sys
+
+for target in sys.argv[1:]:
+    asyncio.run(shop.main("read", target))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -53,6 +60,12 @@ class Cluster:
             async with Client(target, timeout_s=60) as client:
                 taken.add(await client.take_snapshot())
         return taken
+
+    def states(self):
+        """Return the shop's state on each node, as a client of this tree reads it."""
+        finished = NEW.run("-c", READ_EACH, *self.targets)
+        assert finished.returncode == 0, finished.stderr
+        return [*map(json.loads, finished.stdout.splitlines())]
 
 
 @pytest.fixture
@@ -106,7 +119,7 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     pytest.importorskip("dengine_sm_rocksdb")
     cluster.start(NEW, "Second", ("file", "sqlite", "rocksdb"))
 
-    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]
+    assert [expected] * 3 == cluster.states()
     async with Client(third, timeout_s=60) as client:
         [again] = await client.apply([once])
     assert answer.succeeded
@@ -118,4 +131,4 @@ async def test_an_application_cluster_upgrades_with_one_stop(old, cluster, tmp_p
     cluster.kill()
     shutil.rmtree(tmp_path / "n1")
     cluster.start(NEW, "Edited")
-    assert [expected] * 3 == [NEW.shop("read", target) for target in cluster.targets]
+    assert [expected] * 3 == cluster.states()

@@ -66,6 +66,7 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(pair, tmp_pat
             writing = asyncio.ensure_future(node.propose(put(b"k")))
             while not writing.done():
                 await asyncio.to_thread(primary.sql, cancel)
+                await asyncio.wait([writing], timeout=0.2)
         visible = primary.sql("SELECT count(*) FROM dengine.records WHERE data LIKE '%k%v%'")
         standby.send(signal.SIGCONT)
 
