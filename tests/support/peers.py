@@ -79,7 +79,7 @@ class Peers:
             self.processes[number].kill()
         for number in numbers:
             self.processes[number].wait()
-        until(lambda: not any(map(self.etcd, numbers)))
+        until(lambda: not any(map(self.etcd, numbers)), interval_s=0.05)
 
     def wipe(self, *numbers):
         for number in numbers:
@@ -102,7 +102,7 @@ class Peers:
     def until_status(self, is_expected):
         seen = {}
         try:
-            until(lambda: seen.update(self.status()) or is_expected(seen), interval_s=0.3)
+            until(lambda: seen.update(self.status()) or is_expected(seen), interval_s=0.5)
         except AssertionError as exc:
             exc.add_note(json.dumps(seen, indent=1))
             raise
@@ -150,7 +150,7 @@ def end_processes_in(root):
                 process.kill()
         return not left
 
-    until(have_ended)
+    until(have_ended, interval_s=0.05)
 
 
 def skip_without_etcd():
