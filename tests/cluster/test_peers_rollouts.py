@@ -10,6 +10,7 @@ from dengine_sm_etcd._peers.greeting import Greeting
 from dengine_sm_etcd._peers.options import PeersLogOptions, url_options
 from dengine_sm_etcd._peers.secret import read_secret
 from releases.processes import LAST_RELEASE, Release, unpacked
+from support.effort import EFFORT
 from support.peers import local_peers
 from support.polling import until
 from support.programs import Programs
@@ -38,16 +39,16 @@ class App(Machine):
 acknowledged = []
 is_over = threading.Event()
 
-def write(db):
+def write(db, pause_s):
     db.serve()
-    while not is_over.wait(0.1):
+    while not is_over.wait(pause_s):
         name = uuid.uuid4().hex
         db.execute(App.add, name)
         acknowledged.append(name)
 
-def begin(db):
+def begin(db, pause_s):
     global writer
-    writer = ThreadPoolExecutor().submit(write, db)
+    writer = ThreadPoolExecutor().submit(write, db, pause_s)
 
 def progress():
     return writer.result() if writer.done() else len(acknowledged)
@@ -57,6 +58,7 @@ def end():
     writer.result()
     return acknowledged
 """
+PAUSE_S = 0.25 if EFFORT == 1 else 0.1
 UNSUPERVISED = 2
 """The host whose application starts the keeper. The others run `peers member`."""
 
@@ -117,23 +119,22 @@ class Rollout:
     def _start_application(self, number, release):
         self._programs.location = self._peers.url(number)
         program = self._programs.start(f"host{number}", APP, "timeout_s=90", python=release.python)
-        assert program("begin(db)") is None
+        assert program(f"begin(db, {PAUSE_S})") is None
         self.applications[number] = program
 
     def _until_healthy(self):
         self._peers.until_voting()
-        for application in self.applications.values():
-            until_it_writes(application)
+        until_all_write(self.applications.values())
 
 
-def until_it_writes(application):
-    def progress():
+def until_all_write(applications):
+    def progress(application):
         count = application("progress()")
         assert isinstance(count, int), count
         return count
 
-    before = progress()
-    until(lambda: progress() > before, "a write", interval_s=0.1)
+    before = {one: progress(one) for one in applications}
+    until(lambda: all(progress(one) > before[one] for one in before), "writes", interval_s=0.1)
 
 
 def greetings(peers):

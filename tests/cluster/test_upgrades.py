@@ -3,6 +3,7 @@
 import random
 import sys
 from collections import Counter
+from functools import partial
 
 import pytest
 from releases.processes import LAST_RELEASE, Release
@@ -13,6 +14,10 @@ from support.programs import programs  # noqa: F401 - a fixture
 from support.variants import usually
 
 pytestmark = pytest.mark.slow
+
+SHORT_PAUSE_S = 0.01
+"""With this pause between a thread's commands, a kill is likely to interrupt one."""
+PAUSE_S = 0.05 if EFFORT == 1 else SHORT_PAUSE_S
 
 APP = """
 import itertools, json, threading, time
@@ -45,9 +50,9 @@ class Rules:
 {definition}
 is_over, writers, numbers = threading.Event(), [], itertools.count()
 
-def write(db, verb):
+def write(db, verb, pause_s):
     db.serve()
-    while not is_over.wait(0.01):
+    while not is_over.wait(pause_s):
         name, outcome = f"{{os.getpid()}}-{{next(numbers)}}", "done"
         try:
             db.execute(f"{{verb}} {{name}}".encode())
@@ -57,9 +62,9 @@ def write(db, verb):
         with Path(os.environ["ROOT"], "outcomes").open("a") as file:
             file.write(f"{{name}} {{outcome}}\\n")
 
-def begin(db, verb):
+def begin(db, verb, pause_s):
     for _ in range(2):
-        writers.append(threading.Thread(target=write, args=[db, verb]))
+        writers.append(threading.Thread(target=write, args=[db, verb, pause_s]))
         writers[-1].start()
     return os.getpid()
 
@@ -130,9 +135,9 @@ def app(
 class Host:
     """A process that sends commands with one verb, from two threads."""
 
-    def __init__(self, programs, name, source, verb, python=(sys.executable,)):  # noqa: F811
+    def __init__(self, programs, name, source, verb, python=(sys.executable,), pause_s=PAUSE_S):  # noqa: F811
         self.program, self._programs = programs.start(name, source, python=python), programs
-        self._prefix = f"{self.program(f'begin(db, {verb!r})')}-"
+        self._prefix = f"{self.program(f'begin(db, {verb!r}, {pause_s})')}-"
 
     def wait_for(self, outcome="done", more=3):
         def count():
@@ -140,7 +145,7 @@ class Host:
             return sum(name.startswith(self._prefix) and one == outcome for name, one in all_)
 
         before = count()
-        until(lambda: count() >= before + more)
+        until(lambda: count() >= before + more, interval_s=0.05)
         return self
 
     def stop(self):
@@ -175,8 +180,9 @@ def released(tmp_path_factory):
     return Release.from_history(tmp_path_factory.mktemp("release"), LAST_RELEASE).python
 
 
+# On `peers`, test_peers_rollouts.py upgrades the library and rolls it back.
 @pytest.mark.parametrize(
-    "programs", usually(["directory", *LOGS], "directory", "postgres", "peers"), indirect=True
+    "programs", usually(["directory", *LOGS], "directory", "postgres"), indirect=True
 )
 def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(programs, released):  # noqa: F811
     source = app(1, "four methods")
@@ -197,7 +203,8 @@ def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(prog
 def test_an_upgrade_under_kills(programs, released, seed, kind):  # noqa: F811
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
-    old = {one: Host(programs, one, app(1, kind), "app/1", pythons[one]) for one in "abc"}
+    busy_host = partial(Host, programs, pause_s=SHORT_PAUSE_S)
+    old = {one: busy_host(one, app(1, kind), "app/1", pythons[one]) for one in "abc"}
     for host in old.values():
         host.wait_for()
 
@@ -205,10 +212,10 @@ def test_an_upgrade_under_kills(programs, released, seed, kind):  # noqa: F811
     for name, host in old.items():
         (host.program.kill if name == "a" or rng.random() < 0.5 else host.stop)()
         if name == doomed:  # before, during or after its change of the version
-            victim = Host(programs, name, app(2, kind), "app/2")
+            victim = busy_host(name, app(2, kind), "app/2")
             victim.program(f"time.sleep({rng.uniform(0, 2)})")
             victim.program.kill()
-        new.append(Host(programs, name, app(2, kind), "app/2").wait_for())
+        new.append(busy_host(name, app(2, kind), "app/2").wait_for())
         if name == "a":
             old["c"].wait_for("UpgradeRequiredError", 1)
 

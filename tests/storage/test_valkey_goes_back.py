@@ -21,8 +21,8 @@ from dengine_sm import DEngineError, Node, StorageError
 
 pytestmark = pytest.mark.slow
 
-KILLS = 12
-ROUNDS = 6
+KILLS = 6 if EFFORT == 1 else 12
+ROUNDS = 3 if EFFORT == 1 else 6
 RELEASE_0_12_0 = "1f7307f"
 TESTS = Path(__file__).parents[1]
 each_kind = pytest.mark.parametrize("kind", [KeyValueDriver, MachineDriver])
