@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import date, datetime, timedelta
 from decimal import Decimal
+from itertools import product
 from random import Random
 from uuid import UUID
 
@@ -17,7 +18,6 @@ from support.cli import cli
 from support.effort import EFFORT
 from support.logs import LOGS, location
 from support.migrations import shop
-from support.variants import spread
 
 RECORDS = r"""
 from datetime import *
@@ -243,9 +243,22 @@ def reading_whole_commits(copy):
     assert len({*seen.values()}) > 1
 
 
+USUAL = ("directory", "lite"), ("postgres", "postgres")
+"""A mirror reads all shared logs alike.
+
+releases/test_stored_63291a5.py runs one on NATS, and the etcd plugin's test_etcd_damage.py on etcd.
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(EFFORT))
-@pytest.mark.parametrize(("log", "destination"), spread(["directory", *LOGS], ["lite", "postgres"]))
+@pytest.mark.parametrize(
+    ("log", "destination"),
+    [
+        pytest.param(*one, marks=() if one in USUAL else pytest.mark.exhaustive)
+        for one in product(["directory", *LOGS], ["lite", "postgres"])
+    ],
+)
 def test_a_mirror_equals_an_export(log, destination, seed, request, tmp_path):
     copy, rng = request.getfixturevalue(destination), Random(f"{log} {destination} {seed}")
     codes = [shop(FIELDS + more, RECORDS.replace("EDITED", edit)) for more, edit in RELEASES]

@@ -10,6 +10,7 @@ from releases.processes import LAST_RELEASE, unpacked
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
+from support.variants import usually
 
 from dengine_sm import connect
 
@@ -159,7 +160,8 @@ def add(db, number):
 APPS = {"typed": TYPED_APP, "custom": CUSTOM_APP}
 
 
-@pytest.mark.parametrize("kind", ["typed", "custom"])
+# cluster/test_upgrades.py rolls a custom machine to this tree and back, in the same two places.
+@pytest.mark.parametrize("kind", usually(["typed", "custom"], "typed"))
 @pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
 def test_an_old_worker_runs_beside_a_new_one_and_takes_over_again(
     programs,  # noqa: F811

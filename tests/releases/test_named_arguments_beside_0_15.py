@@ -4,6 +4,7 @@ import pytest
 from releases.processes import LAST_RELEASE, unpacked
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
@@ -55,8 +56,9 @@ def serving(worker):
     return worker
 
 
+# On a URL, calls go both to a primary worker and through the log; a directory has only the former.
 @pytest.mark.parametrize("first", ["old", "new"])
-@pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
+@pytest.mark.parametrize("programs", usually(["directory", "postgres"], "postgres"), indirect=True)
 def test_no_call_is_refused_whichever_release_runs_the_node(programs, first, tmp_path):  # noqa: F811
     def start(name, host):
         python = {"python": unpacked(tmp_path, LAST_RELEASE).python} if name == "old" else {}
