@@ -44,7 +44,8 @@ def run_faults(workload, log, kinds):
 
 def marked_run(workload, log):
     marks = [pytest.mark.exhaustive] if (workload, log) in REPEATS else []
-    if log == "peers":
+    # To etcd, the queue's run is like that of the application, with fewer faults.
+    if log == "peers" and workload != "queue":
         marks.append(pytest.mark.newer_etcd)
     return pytest.param(workload, log, marks=marks)
 
