@@ -365,6 +365,9 @@ class Caller:
     async def request(self, login, method, path, body=None):
         url = f"https://{self.address}{path}"
         async with self.web.stream(method, url, headers=login, content=body) as response:
+            if "content-length" in response.headers:
+                await response.aread()  # only then can the connection serve the next request
+
             return await anext(response.aiter_lines(), "")
 
     async def add_secrets(self):
@@ -444,7 +447,12 @@ async def test_every_route_lets_in_only_whom_it_should(start, has_keys, tmp_path
 
             # A gateway's `auth/disable` by root would open the gRPC method of the same name.
             count = 2 if name == "/v3/auth/disable" else 3
-            answers = [await call(caller, login) for login in logins[:count]]
+            if name.lower().endswith("/authenticate"):
+                # Equal passwords that wait together share one run of scrypt.
+                answers = await asyncio.gather(*(call(caller, login) for login in logins))
+            else:
+                answers = [await call(caller, login) for login in logins[:count]]
+
             if [*map(verdict, answers)] != expected[:count]:
                 wrong[name] = [answer[:200] for answer in answers]
 

@@ -292,7 +292,8 @@ async def test_a_cancelled_start_leaves_the_directory_empty(monkeypatch, caplog)
 
 @slow
 def test_several_workers_restore_once():
-    assert worker(file_for("a")).communicate()[0] == "1\n"
+    with connect(Shop, file_for("a")).serve() as shop:
+        assert shop.execute(Shop.place, "chair") == 1
 
     answers = [one.communicate() for one in [worker(file) for file in [file_for("b")] * 4]]
 

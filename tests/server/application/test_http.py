@@ -16,7 +16,7 @@ from typing import Any
 import attrs
 import pytest
 from support.applications import application_of, config_of, program
-from support.browser import page_in_browser
+from support.browser import open_tab, page_in_browser
 from support.cli import cli_async
 from support.polling import until_async
 from support.shell import Shell
@@ -603,14 +603,20 @@ async def test_the_browser_shows_stored_text_as_text(shop: Served, tmp_path: Pat
     await shop.ask("commands/fill", {"count": 30})
     await shop.fail_a_task(SCRIPT)
 
-    async def visit(link: str, page: str = "") -> str:
+    async def visit(link: str, page: str = "", *, shows: str) -> str:
         found = re.search(f'href="([^"]*)"[^>]*>{link}<', page)
         place = html.unescape(found[1]) if found else ""
-        return await page_in_browser(f"http://ann:secret@{shop.address}/{place}", tmp_path)
 
-    fields = await visit("")
-    orders = await visit("Next page", await visit("orders", fields))
-    calls, tasks = await visit("Recent calls", fields), await visit("Tasks", fields)
+        await asyncio.to_thread(tab.open, f"http://ann:secret@{shop.address}/{place}")
+        await asyncio.to_thread(tab.wait_for, shows)
+        return await asyncio.to_thread(tab.evaluate, "document.documentElement.outerHTML")
+
+    with open_tab(tmp_path) as tab:
+        fields = await visit("", shows="Table[int, Order]")
+        first_orders = await visit("orders", fields, shows="Items of orders")
+        orders = await visit("Next page", first_orders, shows="First page")
+        calls = await visit("Recent calls", fields, shows="The newest first")
+        tasks = await visit("Tasks", fields, shows="of them with an error")
 
     assert "<td>Table[int, Order]</td><td>31 items</td>" in fields
     assert f"<td>OSError: no route to {html.escape(SCRIPT, quote=False)}</td>" in tasks
