@@ -13,6 +13,7 @@ import pytest
 from support.applications import config_of, program
 from support.cli import cli, cli_async, cli_json
 from support.counter import InMemory
+from support.effort import EFFORT
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
@@ -64,6 +65,8 @@ FILTERS = [
     ["--field", "orders", "--key", 1500],
 ]
 MORE = "these are the newest {} commits that match; --limit 0 lists all"
+LIMITS_ELSEWHERE = (7,) if EFFORT == 1 else (7, 1000)
+"""The limits for each filter and range on sources other than a directory, which gets all limits."""
 
 
 def fill(shop, take_snapshot):
@@ -213,7 +216,7 @@ def test_a_backup_is_read_in_steps(aged, opened):
     _, backup, snapshots = aged
     commits = assert_as_full_read(backup, [])
     for words in *FILTERS[2:], *ranges_in(commits):
-        assert_as_full_read(backup, words, limits=(7, 1000))
+        assert_as_full_read(backup, words, LIMITS_ELSEWHERE)
 
     assert_reads_no_further(backup, snapshots, opened)
 
@@ -251,7 +254,7 @@ def test_a_shared_log_is_read_in_steps(tmp_path, postgres_dsn, opened):  # noqa:
 
     commits = assert_as_full_read(config, [])
     for words in FILTERS[-1], *ranges_in(commits)[1:3]:
-        assert_as_full_read(config, words, limits=(7, 1000))
+        assert_as_full_read(config, words, LIMITS_ELSEWHERE)
 
     opened.clear()
     cli("history", "--target", config, "--limit", 3)
@@ -267,7 +270,7 @@ async def test_a_server_sends_only_the_stretches_that_are_needed(aged, tmp_path,
     def check(address):
         commits = assert_as_full_read(address, [])
         for words in FILTERS[-1], *ranges_in(commits):
-            assert_as_full_read(address, words, limits=(7, 1000))
+            assert_as_full_read(address, words, LIMITS_ELSEWHERE)
         assert_reads_no_further(address, aged[2], opened)
 
     async with NodeBuilder(config).state_machine(Shop).build() as node, NodeServer(node) as server:

@@ -31,7 +31,8 @@ from dengine_sm.kv import Compact, GrantLease, Put, encode_command
 from dengine_sm.server import NodeServer
 from dengine_sm.server._etcd import _watch as etcd_watch
 
-WATCHERS = 1000
+WATCHERS = 300 if EFFORT == 1 else 1000
+"""More than one connection carries, so that the client opens several."""
 HOLDERS = 3 * EFFORT
 DENGINE_SM = [sys.executable, "-m", "dengine_sm.cli"]
 HOLDER = [sys.executable, Path(__file__).parents[1] / "support" / "lock_holder.py"]

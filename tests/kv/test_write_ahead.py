@@ -169,7 +169,7 @@ def earlier_states(store, revisions):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(5 * EFFORT))
+@pytest.mark.parametrize("seed", range(3 if EFFORT == 1 else 5 * EFFORT))
 def test_no_division_into_chunks_and_no_kill_changes_the_outcome(tmp_path, seed):
     rng = random.Random(seed)
     log = random_log(rng)

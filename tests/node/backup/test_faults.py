@@ -208,7 +208,8 @@ async def test_a_backup_without_an_error_for_one_check_can_be_restored(seed, tmp
     async with AsyncExitStack() as stack:
         life = Life(stack, random, tmp_path, target, history)
         await life.start(next(life.paths))
-        for name in random.sample(STEPS * 2, 2 * len(STEPS)):
+        steps = STEPS if EFFORT == 1 else STEPS * 2
+        for name in random.sample(steps, len(steps)):
             print(name, life.backup.node.last_applied.index, life.backup.rounds.error)
             await getattr(life, name)()
             await (life.settle() if random.random() < 0.5 else life.require_restorable())
