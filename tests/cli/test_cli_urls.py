@@ -197,8 +197,13 @@ def test_a_mistyped_url_is_not_taken_for_a_directory(line, value, monkeypatch):
     assert PASSWORD not in result.output
 
 
-@pytest.mark.parametrize("name", ["file://club/data", "postgresql://club/data", "club:9081", "a:b"])
-@pytest.mark.parametrize("line", ["history --target", "run --data-dir", "restore --target new"])
+@pytest.mark.parametrize(
+    ("name", "line"),
+    spread(
+        ["file://club/data", "postgresql://club/data", "club:9081", "a:b"],
+        ["history --target", "run --data-dir", "restore --target new"],
+    ),
+)
 def test_a_data_directory_whose_name_is_an_address_needs_a_dot(data, name, line):
     Path(name).parent.mkdir(parents=True, exist_ok=True)
     Path(data).rename(name)

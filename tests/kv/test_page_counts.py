@@ -42,8 +42,6 @@ from dengine_sm.kv._state import PURGE_KEY
 from dengine_sm.storage._deadlines import NEVER
 from dengine_sm.storage._memory import MemoryEngine
 
-pytestmark = pytest.mark.free_threaded
-
 FIRST_PAGE = Range(b"k/", b"k0", limit=10)
 SECOND_PAGE = Range(b"k/009\0", b"k0", limit=10)
 
@@ -247,6 +245,7 @@ async def test_another_state_has_the_same_revision(tmp_path, backend, way):
     machine.stop()
 
 
+@pytest.mark.free_threaded
 async def test_the_state_is_replaced_just_before_a_page_opens_its_view(machine, monkeypatch):
     await apply(machine, *puts(30))
     machine.range(FIRST_PAGE)
@@ -300,6 +299,7 @@ async def test_a_logged_range_uses_no_remembered_count(machine, monkeypatch):
     assert machine.range(SECOND_PAGE).count == 1000
 
 
+@pytest.mark.free_threaded
 @pytest.mark.every_python
 async def test_threads_list_beside_a_writer(machine, monkeypatch):
     monkeypatch.setattr(_page_counts, "_GENERATION_COUNTS", 16)
@@ -337,6 +337,7 @@ async def test_threads_list_beside_a_writer(machine, monkeypatch):
 # Memory
 
 
+@pytest.mark.free_threaded
 async def test_the_counts_take_little_memory_also_for_long_keys(machine, monkeypatch):
     monkeypatch.setattr(_page_counts, "_GENERATION_COUNTS", 50)
     await apply(machine, *puts(3, b"k" * 10_000))

@@ -19,6 +19,7 @@ from support.uptimes import (
     run_for_an_hour,
 )
 from support.urls import url as url
+from support.variants import spread
 from support.wallets import crash
 
 from dengine_sm import NodeConfig
@@ -136,8 +137,10 @@ async def test_instances_that_take_a_backup_over_go_on_with_its_time(machine):
 
 
 @pytest.mark.slow
-@both
-@pytest.mark.parametrize("way", ["move", "seed a file", "seed a directory"])
+@pytest.mark.parametrize(
+    ("machine", "way"),
+    spread([FourMethods, TwentyMethods], ["move", "seed a file", "seed a directory"]),
+)
 async def test_a_new_shared_log_goes_on_with_the_time(machine, url, way):
     await run_for_an_hour(machine, "data")
 

@@ -102,8 +102,15 @@ async def test_on_a_shared_log(url, tmp_path, restored, backup):
         assert await restored(Second, url, "--until", across) == (288, 378)
 
 
-@pytest.mark.parametrize("is_killed", [False, True])
-@pytest.mark.parametrize("auto_restore", [False, True])
+@pytest.mark.parametrize(
+    ("auto_restore", "is_killed"),
+    [
+        pytest.param(False, False, marks=pytest.mark.exhaustive),
+        (False, True),
+        (True, False),
+        (True, True),
+    ],
+)
 async def test_on_a_directory_with_a_continuous_backup(
     tmp_path, restored, backup, auto_restore, is_killed
 ):

@@ -5,6 +5,7 @@ import io
 from contextlib import AsyncExitStack, suppress
 
 import pytest
+from support.variants import spread
 from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, rows, wallet
 
@@ -18,9 +19,7 @@ from dengine_sm.node._role import DEFAULT_ROLE, Purpose, Role
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 CLIENT = Role(purpose=Purpose.TEMPORARY)
-through_hosts_and_clients = pytest.mark.parametrize(
-    "role", [DEFAULT_ROLE, CLIENT], ids=["host", "client"]
-)
+ROLES = {"host": DEFAULT_ROLE, "client": CLIENT}
 
 
 def second(survives=Survives.NOTHING, **members):
@@ -61,8 +60,7 @@ def snapshots_in(node):
     return [*(node.config.node.data_dir / "snapshots").iterdir()]
 
 
-@through_hosts_and_clients
-@pytest.mark.parametrize("is_reproducible", [False, True])
+@pytest.mark.parametrize(("role", "is_reproducible"), spread(ROLES, [True, False]))
 async def test_new_code_delivers_a_fresh_snapshot_of_an_old_host(
     start, restored, role, is_reproducible
 ):
@@ -70,7 +68,7 @@ async def test_new_code_delivers_a_fresh_snapshot_of_an_old_host(
     first = wallet(1, **members)
     old = await start("old", first)
     await start("other", second(**members))
-    new = await start("new", second(**members), role)
+    new = await start("new", second(**members), ROLES[role])
     assert await restored(new, first) == ("wallet/1", [])
 
     for amounts in [5000], [5000, 6000]:
@@ -82,13 +80,12 @@ async def test_new_code_delivers_a_fresh_snapshot_of_an_old_host(
     assert (await new.propose(b"7000")).succeeded
 
 
-@through_hosts_and_clients
-@pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
+@pytest.mark.parametrize(("role", "survives"), spread(ROLES, [Survives.KILL, Survives.NOTHING]))
 async def test_without_an_old_host_only_the_file_gets_the_new_version(
     start, restored, role, survives
 ):
     old = await start("old", wallet(1, survives))
-    new = await start("new", second(survives), role)
+    new = await start("new", second(survives), ROLES[role])
     await old.propose(b"5000")
     await crash(old)  # the log still lists this host for some seconds
 

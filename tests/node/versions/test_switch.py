@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 import pytest
 from support.polling import until_async
 from support.tills import Till
+from support.variants import spread
 from support.virtual_time import VirtualStore
 from support.wallets import accepted_index, crash, node_of, rows, wallet
 
@@ -111,8 +112,9 @@ async def versions_in_log(node):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_reproducible", [False, True])
-@in_memory_and_on_disk
+@pytest.mark.parametrize(
+    ("survives", "is_reproducible"), spread([Survives.NOTHING, Survives.KILL], [True, False])
+)
 async def test_all_hosts_switch_at_one_index(start, survives, is_reproducible, caplog):
     members = {"has_reproducible_snapshots": is_reproducible}
     hosts = {name: await start(name, wallet(1, survives, **members)) for name in "abc"}

@@ -7,6 +7,7 @@ import runpy
 import sqlite3
 import uuid
 from contextlib import ExitStack, closing
+from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -18,7 +19,6 @@ from support.etcd import run_etcd
 from support.nodes import ENGINES
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
-from support.variants import spread
 
 from dengine_sm import ConfigError, connect
 
@@ -32,6 +32,14 @@ EDITS = [
 ]
 CODES = [*(site(**one) for one in EDITS), site(**EDITS[-1], more=version_2())]
 SHOWN = "[(key, user.age) for key, user in self.users.items()]"
+
+# The kit tests each store, `cli/test_cli_urls.py` reads the history of each log, and
+# `tools/test_purge.py` purges each backend.
+USUAL = ("file", "postgres"), ("sqlite", "embedded")
+BACKENDS_AND_LOGS = [
+    pytest.param(*pair, marks=() if pair in USUAL else pytest.mark.exhaustive)
+    for pair in product(ENGINES, ["postgres", "etcd", "nats", "embedded"])
+]
 
 
 @pytest.fixture
@@ -61,9 +69,7 @@ def log(request, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-@pytest.mark.parametrize(
-    ("backend", "log"), spread(ENGINES, ["postgres", "etcd", "nats", "embedded"]), indirect=["log"]
-)
+@pytest.mark.parametrize(("backend", "log"), BACKENDS_AND_LOGS, indirect=["log"])
 @pytest.mark.usefixtures("prompt_departures")
 def test_every_retained_position_has_the_state_of_the_model(tmp_path, backend, log, seed):
     data, config = tmp_path / "data", tmp_path / "node.toml"
