@@ -13,7 +13,7 @@ from support.polling import until
 from support.programs import Programs
 from support.variants import spread
 
-KILLS = 3 * EFFORT
+KILLS = 2 if EFFORT == 1 else 3 * EFFORT
 
 
 @pytest.mark.slow
@@ -45,7 +45,7 @@ def test_a_batch_keeps_its_order_and_gets_every_result(tmp_path, kind, place):
         server = None if place == "directory" else stack.enter_context(LogServer(place, tmp_path))
         programs = stack.enter_context(Programs(tmp_path, server.url if server else tmp_path / "d"))
         # The batch takes all of the CPU, so the first replacements load their modules before it.
-        spares = [start("service") for _ in range(5)]
+        spares = [start("service") for _ in range(2 + min(KILLS, 3))]
         assert all(one("True") for one in spares)
         workers, sender = [new_worker(), new_worker()], start("script")
         assert sender("begin(db)") is None

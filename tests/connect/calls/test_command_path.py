@@ -7,12 +7,13 @@ from contextlib import suppress
 
 import pytest
 from connect.election_clock import worker_state
-from connect.variants import HOLD, Counter, Worker, entered, gate
+from connect.variants import HOLD, BytesCounter, Counter, Worker, entered, gate
 from connect.variants import connecting as connecting
 from connect.variants import machine as machine
 from connect.variants import new_worker as new_worker
 from support.polling import skip_time, until, until_async
 from support.urls import url as url
+from support.variants import spread
 
 from dengine_sm import ClientError, connect, connect_async
 from dengine_sm._connect.calls import command_socket, sender
@@ -26,6 +27,11 @@ from dengine_sm.node._internal import core_of
 
 in_both_places = pytest.mark.parametrize("place", [0, 1], ids=["primary worker", "other worker"])
 only_async = pytest.mark.parametrize("connecting", [connect_async])
+
+
+def spread_over_machines(name, values):
+    """Parametrize a test of code that both kinds of machine share; usually, each value gets one."""
+    return pytest.mark.parametrize(("machine", name), spread([Counter, BytesCounter], values))
 
 
 @pytest.fixture
@@ -73,7 +79,7 @@ def test_no_worker_of_a_directory_sends_a_command_over_grpc(workers, monkeypatch
 
 @pytest.mark.slow
 @only_async
-@in_both_places
+@spread_over_machines("place", [0, 1])
 def test_concurrent_commands_keep_their_order_and_share_appends(workers, place):
     async def add_all():
         return await asyncio.gather(*(workers[place].adding(1) for _ in range(1500)))
@@ -192,7 +198,7 @@ def raise_once(monkeypatch, owner, name, kind):
 
 
 @only_async
-@pytest.mark.parametrize("kind", [Panic, SystemExit, asyncio.CancelledError])
+@spread_over_machines("kind", [Panic, SystemExit, asyncio.CancelledError])
 @pytest.mark.parametrize("is_sent", [False, True])
 def test_a_panic_fails_only_its_attempt(workers, monkeypatch, caplog, kind, is_sent):
     place = (command_socket, "decode") if is_sent else (sender.Sender, "route")
@@ -366,7 +372,7 @@ def succeeds(worker):
 
 
 @only_async
-@in_both_places
+@spread_over_machines("place", [0, 1])
 def test_a_call_that_ends_in_the_queue_is_never_sent(workers, place):
     async def calls():
         sent = asyncio.create_task(worker.adding(HOLD))
@@ -388,7 +394,7 @@ def test_a_call_that_ends_in_the_queue_is_never_sent(workers, place):
     assert worker.add(10) == HOLD + 10
 
 
-@in_both_places
+@spread_over_machines("place", [0, 1])
 def test_a_slow_command_times_out_with_an_unknown_outcome(new_worker, monkeypatch, place):
     monkeypatch.setattr("dengine_sm._base.concurrency.loop_thread._GRACE_S", 0)
     if place:
@@ -416,7 +422,7 @@ def try_to_serve(worker):
 # Closing and serving
 
 
-@in_both_places
+@spread_over_machines("place", [0, 1])
 def test_a_close_lets_a_command_finish(workers, place):
     worker = workers[place]
     with ThreadPoolExecutor() as threads:

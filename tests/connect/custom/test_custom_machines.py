@@ -241,7 +241,11 @@ def test_a_higher_version_takes_over_and_an_older_one_never_takes_it_back(where,
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [subclass, plain_class, in_memory, on_disk])
+@pytest.mark.parametrize(
+    ("where", "version"),
+    spread(["data", "url"], [subclass, plain_class, in_memory, on_disk]),
+    indirect=["where"],
+)
 def test_an_old_workers_command_never_reaches_a_new_version(where, served, version):
     primary, standby = served(version(1), where), served(version(1), where)
     standby.execute(b"5")

@@ -14,8 +14,9 @@ from support.applications import program
 from support.cli import cli
 from support.polling import until
 from support.urls import url as url
+from support.variants import spread
 
-from dengine_sm import ClientError, DEngineError, DeployPending, NodeConfig, connect
+from dengine_sm import ClientError, DEngineError, DeployPending, NodeConfig, connect, connect_async
 from dengine_sm._connect.calls import command_queue
 from dengine_sm._connect.election import service_wait
 from dengine_sm._connect.primary.node_runner import NodeRunner
@@ -55,7 +56,9 @@ def first_of(watch):
     return asyncio.run(first()) if inspect.isasyncgen(watch) else next(watch)
 
 
-@pytest.mark.parametrize("where", PLACES, indirect=True)
+@pytest.mark.parametrize(
+    ("where", "connecting"), spread(PLACES, [connect, connect_async]), indirect=["where"]
+)
 def test_each_call_names_serve_where_there_is_no_data(new_worker, where, tmp_path):
     client = new_worker(where, timeout_s=600)
     connection = client.connection

@@ -64,7 +64,8 @@ def wait_for_job_of(programs, name):  # noqa: F811
     [
         pytest.param("directory", "", id="directory", marks=pytest.mark.exhaustive),
         pytest.param("directory", "backup=BACKUP", id="auto_restore"),
-        pytest.param("postgres", "", id="postgres"),
+        # `test_whose_code_runs_my_script` has clients and their jobs on PostgreSQL.
+        pytest.param("postgres", "", id="postgres", marks=pytest.mark.exhaustive),
         pytest.param("etcd", "", id="etcd"),
         pytest.param("nats", "", id="nats", marks=pytest.mark.exhaustive),
     ],

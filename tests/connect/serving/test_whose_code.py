@@ -76,7 +76,6 @@ everywhere = pytest.mark.parametrize(
     usually(["directory", "postgres", "etcd", "nats"], "directory", "postgres"),
     indirect=True,
 )
-on_a_url = pytest.mark.parametrize("programs", ["postgres"], indirect=True)
 
 
 def invoices(programs):
@@ -106,6 +105,9 @@ def test_whose_code_runs_my_script(programs):
     assert report(QUOTES) == notebook(QUOTES) == 1
     if programs.is_url:
         assert "is not the deployed code: it differs in app" in notebook(QUOTE)
+        error = notebook("db.execute_many(App.quote, [()] * 5000, return_exceptions=True)")
+        assert "was not read; outcomes[0] is CodeNotDeployed: App.quote runs in a process" in error
+        assert notebook(QUOTES) == 1
     else:
         assert notebook(QUOTE) == 49
     equal = programs.start("equal", SERVICE)
@@ -123,17 +125,3 @@ def test_whose_code_runs_my_script(programs):
     script = programs.start("script", VERSION_2)
     script(QUOTES), script(QUOTE)
     assert (service(QUOTE), service("db.status()['machine']['version']")) == (49, 1)
-
-
-@on_a_url
-def test_only_undeployed_code_is_refused(programs):
-    service = programs.start("service", SERVICE)
-    assert (service(SERVE), service(QUOTE)) == (None, 49)
-
-    edited = programs.start("edited", BRANCH)
-    equal = programs.start("equal", SERVICE)
-
-    assert "is not the deployed code" in edited(QUOTE)
-    stopped = edited("db.execute_many(App.quote, [()] * 5000, return_exceptions=True)")
-    assert "was not read; outcomes[0] is CodeNotDeployed: App.quote runs in a process" in stopped
-    assert (edited(QUOTES), equal(QUOTE)) == (1, 49)
