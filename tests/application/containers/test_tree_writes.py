@@ -21,6 +21,8 @@ from dengine_sm.application._containers import btree, layout
 from dengine_sm.application._containers.btree import Tree
 from dengine_sm.application._types.sort_keys import sort_key
 
+pytestmark = pytest.mark.one_python
+
 Model = dict[int, tuple[int, int | None]]
 
 
@@ -175,6 +177,7 @@ class Catalog(Machine):
                 self.items[key] = Tagged(f"item {key}" * (key % 9 + 1), tags)
 
 
+@pytest.mark.newest_python
 @pytest.mark.slow
 def test_a_replay_of_calls_gives_the_pages_of_release_0_3_0():
     catalog, context = Catalog(), copy_context()
@@ -187,6 +190,7 @@ def test_a_replay_of_calls_gives_the_pages_of_release_0_3_0():
     assert sha256(repr(pages).encode()).hexdigest()[:16] == "c7d79204753e98e3"
 
 
+@pytest.mark.newest_python
 @settings(max_examples=30 * EFFORT, derandomize=True)
 @given(st.lists(st.sampled_from([0, 1, 23, 24, 255, 256, 4096, 65_536]), max_size=30))
 def test_joined_strings_equal_their_encoding(sizes):

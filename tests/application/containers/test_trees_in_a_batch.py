@@ -21,6 +21,8 @@ from dengine_sm.application._runtime import calls, executor
 from dengine_sm.conformance._application.history import changes, record
 from dengine_sm.storage._overlay import Overlay
 
+pytestmark = pytest.mark.one_python
+
 
 @pytest.fixture(autouse=True)
 def whole_batches(monkeypatch):

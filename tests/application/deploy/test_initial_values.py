@@ -11,6 +11,8 @@ from support.virtual_time import VirtualStore
 from dengine_sm import connect
 from dengine_sm.application.failures import DeployPending, SchemaError
 
+pytestmark = pytest.mark.one_python
+
 RECORDS = """
 from dataclasses import field
 from secrets import token_hex
@@ -152,6 +154,7 @@ def test_a_token_is_refused_only_if_init_reads_stored_data():
         deploy("self.sold += 1")
 
 
+@pytest.mark.newest_python
 def test_an_init_that_raises_is_named():
     with pytest.raises(SchemaError, match=r"tax: is new, and Shop.__init__ raises KeyError\(7\)"):
         after_deploy(release(TAX, "self.users[7]"))

@@ -7,10 +7,13 @@ from random import Random
 import pytest
 from support.effort import EFFORT
 from support.migrations import deployed, rows_of, shop
+from support.variants import usually
 
 pytestmark = pytest.mark.slow
 
 KEYS = range(3)
+USUAL_SEEDS = 2, 5, 7, 8, 13, 15, 19, 20, 22, 23
+"""Together, they have every kind of step, container and record that the first 25 seeds have."""
 
 
 @dataclass(eq=False)
@@ -148,7 +151,7 @@ class History:
         return shop(body, "\n".join(records)), "\n".join(fill)
 
 
-@pytest.mark.parametrize("seed", range(25 * EFFORT))
+@pytest.mark.parametrize("seed", usually(range(25 * EFFORT), *USUAL_SEEDS))
 def test_the_last_release_gives_the_same_state_from_the_data_of_any(seed):
     history = History(Random(seed))
     starts = [in_turn := rows_of(*history.release())]

@@ -30,6 +30,8 @@ from dengine_sm.application.failures import ConversionFailed, SchemaError
 from dengine_sm.config import NodeConfig, NodeSection
 from dengine_sm.conformance._application.rerun import Rerun
 
+pytestmark = pytest.mark.one_python
+
 MARK = '@migration("customers.street", fills="addresses")'
 WHOLE = MARK, '@migration("streets", fills=[])'
 VISITS = "visits: int = 0"
@@ -48,6 +50,7 @@ def refusal(code, where, error=ConversionFailed):
     return str(caught.value)
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("edits", "message"),
     [
@@ -82,6 +85,7 @@ def test_a_wrong_declaration_is_refused_where_it_is_written(edits, message):
         edited(NEW, *edits)
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize("backend", usually(ENGINES, "file"))
 def test_a_record_is_split_once(tmp_path, backend):
     served(edited(OLD), tmp_path, FILL, backend=backend)
@@ -130,6 +134,7 @@ def test_a_client_sees_the_moved_values_before_the_deploy(data):
         assert db.query(new.ask, ADDRESSES) == BOTH
 
 
+@pytest.mark.newest_python
 def test_containers_keys_and_types_change_in_order_with_bases_first(tmp_path):
     old = shop("stock: dict[str, int]; tags: set[str]; notes: list[str]; limit: str = '7.5'")
     served(old, tmp_path, "self.stock = {'20': 1, '3': 2}; self.tags = {'t'}; self.notes = ['n']")
@@ -158,6 +163,7 @@ def test_containers_keys_and_types_change_in_order_with_bases_first(tmp_path):
     assert observed == "(Table({3: 2, 20: 1}), Decimal('7.5'), ['t', 'n', '7.5'])"
 
 
+@pytest.mark.newest_python
 def test_a_nested_field_changes_its_type_under_renamed_fields(tmp_path):
     records = """
         from pydantic import BaseModel
@@ -391,6 +397,7 @@ def test_a_migration_reads_rows_that_an_earlier_drop_has_not_reached(data, monke
 DERIVES = "name: str", "name: str\n    def __post_init__(self): self.initial = self.name[0]"
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("edits", "message"),
     [
@@ -409,12 +416,14 @@ def test_a_side_effect_or_a_lost_value_fails_the_deploy(data, edits, message):
     assert message in refusal(edited(NEW, *edits), data)
 
 
+@pytest.mark.newest_python
 def test_a_record_may_have_derived_attributes(data):
     new = edited(NEW, DERIVES, FILLS_NOTHING, (MOVE, "self.customers[key] = Customer(old.street)"))
 
     assert served(new, data, ask="self.customers[2].initial") == "'2'"
 
 
+@pytest.mark.newest_python
 @pytest.mark.slow
 def test_a_failure_names_its_rows_and_the_old_service_continues(data):
     old, new = edited(OLD).Shop, edited(NEW)
@@ -431,6 +440,7 @@ def test_a_failure_names_its_rows_and_the_old_service_continues(data):
         assert served(new, data, ask="len(self.addresses), self.addresses[3]") == "(304, 'good')"
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("field", "value", "parameters", "place"),
     [
@@ -551,6 +561,7 @@ def test_a_field_of_the_old_type_that_neither_data_nor_class_has_is_refused(data
     assert served(edited(NEW, *added), data, ask=ADDRESSES) == BOTH
 
 
+@pytest.mark.newest_python
 def test_a_failure_has_its_line_and_no_value(data, caplog):
     new = edited(NEW, (MOVE, "int(old.street)"))
 
@@ -560,6 +571,7 @@ def test_a_failure_has_its_line_and_no_value(data, caplog):
     assert "Elm" not in text + caplog.text
 
 
+@pytest.mark.newest_python
 def test_a_secret_string_of_pydantic_may_not_become_a_plain_one(tmp_path):
     records = "from pydantic import SecretStr"
     served(shop("a: list[SecretStr]", records), tmp_path)

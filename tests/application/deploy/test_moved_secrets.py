@@ -10,6 +10,8 @@ from dengine_sm.application._model.marks import declared_marks, store_marks
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.storage._overlay import Overlay
 
+pytestmark = pytest.mark.one_python
+
 HEAD = """
 from typing import Any
 from pydantic import SecretStr

@@ -13,6 +13,8 @@ from dengine_sm.application._model.operations import result_of
 from dengine_sm.client import Client
 from dengine_sm.server import NodeServer
 
+pytestmark = pytest.mark.one_python
+
 METHODS = """
     @command
     def order(self, {parameters}) -> str:
@@ -76,6 +78,7 @@ def ways_to_order(node, caller, *args):
     ]
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("parameters", "expected"),
     [

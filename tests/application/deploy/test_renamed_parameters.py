@@ -8,6 +8,8 @@ from dengine_sm import ManualClock
 from dengine_sm.application._model import timers
 from dengine_sm.application.failures import SchemaError
 
+pytestmark = pytest.mark.one_python
+
 CENTS = "id: int, cents: int"
 EUROS = "id: int, euros: int"
 SET = "self.call_later(timedelta(days=1), Shop.fee, 7, 500)\n"

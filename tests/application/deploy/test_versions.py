@@ -39,6 +39,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.storage._overlay import Overlay
 
+pytestmark = pytest.mark.one_python
+
 
 class Stock(Machine, version=1):
     stock: dict[str, int]
@@ -187,6 +189,7 @@ async def show(machine: Any, data_dir: Path, *, fill: bool = False) -> Any:
         return await node.execute(machine.show)
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize("name", ["single", "items", "members", "values"])
 async def test_a_failing_converter_refuses_the_start_and_changes_nothing(
     tmp_path: Path, name: str

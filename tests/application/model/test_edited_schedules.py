@@ -11,6 +11,8 @@ from support.cli import cli_async
 from dengine_sm import ManualClock, connect_async
 from dengine_sm.application._model import periodic
 
+pytestmark = pytest.mark.one_python
+
 AT_TWO = "@cron('0 2 1 * *')"
 SKIPPING = "@cron('0 2 1 1 *', missed='skip')"
 SOURCE = """

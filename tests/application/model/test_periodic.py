@@ -12,6 +12,8 @@ from support.applications import application_of, builder, program
 from dengine_sm import ManualClock, command, connect, connect_async, cron, every, query
 from dengine_sm.application._runtime import executor
 
+pytestmark = pytest.mark.one_python
+
 START = datetime(2030, 1, 1, tzinfo=UTC)
 HOUR = timedelta(hours=1)
 HOURLY = "@every(timedelta(hours=1))"
@@ -97,6 +99,7 @@ async def test_edits_removal_and_rollback_are_followed(tmp_path):
         assert await node.query(code.Jobs.planned) == 0
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("start", "expected"),
     [
@@ -159,6 +162,7 @@ async def test_a_new_version_brings_its_schedules(tmp_path):
         assert (code.runs, len(application_of(node).machine.timers)) == (["01 01:00"], 1)
 
 
+@pytest.mark.newest_python
 async def test_an_override_keeps_the_schedule_or_gives_another(tmp_path):
     override = "class Jobs(Jobs):\n    %s\n    @command\n    def sweep(self%s) -> None: %s"
     clock, base = clock_at(START), SOURCE % (HOURLY, "sweep", "")
@@ -218,6 +222,7 @@ def plain(self) -> None: ...
 def with_parameter(self, days: int) -> None: ...
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("declare", "message"),
     [

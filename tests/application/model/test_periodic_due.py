@@ -11,6 +11,8 @@ from dengine_sm.application._model.periodic import Schedule
 from dengine_sm.application._model.timers import signature_ids
 from dengine_sm.application._tasks import admin
 
+pytestmark = pytest.mark.one_python
+
 START = datetime(2030, 1, 15, tzinfo=UTC)
 FEBRUARY, MARCH = "2030-02-01 00:00:00+01:00", "2030-03-01 00:00:00+01:00"
 DAY_S = 86_400
@@ -48,6 +50,7 @@ def clock():
     return ManualClock(int(START.timestamp() * 1000))
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("schedule", "expected"),
     [(MONTHLY, [FEBRUARY, MARCH]), ("every(timedelta(days=50))", ["2030-02-05 00:00:00+00:00"])],
@@ -107,6 +110,7 @@ async def test_due_changes_nothing_in_the_stored_timer(tmp_path, clock):
     assert stored[0] == stored[1]
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(
     ("parameters", "text"),
     [

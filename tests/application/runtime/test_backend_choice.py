@@ -28,6 +28,8 @@ from dengine_sm.errors import (
 )
 from dengine_sm.node._state.data_directory import stored_by
 
+pytestmark = pytest.mark.one_python
+
 ENGINES = {"sqlite": "SQLiteEngine", "lmdb": "LMDBEngine", "rocksdb": "RocksDBEngine"}
 SHOP = "support.applications:Inventory"
 

@@ -14,7 +14,7 @@ from dengine_sm import Outcome
 from dengine_sm.application._runtime import write_lease
 from dengine_sm.errors import CommitLogError, ProposalOutcomeUnknown
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 TOO_LONG_S = write_lease.LONGEST_S + 1
 

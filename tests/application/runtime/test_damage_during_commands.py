@@ -15,7 +15,7 @@ from dengine_sm import CorruptionError, Machine, NotRunningError, command, query
 from dengine_sm.application._runtime.state import complete_rows
 from dengine_sm.storage._rows import STATE
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 before_runs = []
 """One of these functions is called at the beginning of each run of `add`."""

@@ -18,6 +18,8 @@ from dengine_sm.application._runtime import executor
 from dengine_sm.storage import _deadlines
 from dengine_sm.storage._rows import STATE
 
+pytestmark = pytest.mark.one_python
+
 START = datetime(2030, 1, 1, tzinfo=UTC)
 MS, SECOND, DAY = timedelta(milliseconds=1), timedelta(seconds=1), timedelta(days=1)
 
@@ -124,7 +126,6 @@ async def test_a_timer_that_is_always_due_holds_up_nothing(start, clock, since):
 
 
 @pytest.mark.slow
-@pytest.mark.every_python
 @pytest.mark.parametrize("hosts", [0, 1, 2], ids=["directory", "one host", "two hosts"])
 async def test_queued_commands_share_the_wait_for_a_chain_of_timers(start, clock, tmp_path, hosts):
     async def spins_before(node):

@@ -14,6 +14,8 @@ from dengine_sm.application._runtime.idempotency import SMALL_KEY_BYTES
 from dengine_sm.log._snapshot_share import share_warning
 from dengine_sm.log.store import Space
 
+pytestmark = pytest.mark.one_python
+
 MIB = 1 << 20
 
 

@@ -13,7 +13,7 @@ from support.polling import until_async
 from dengine_sm import Machine, command, migration, query
 from dengine_sm.application._runtime import write_lease
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 
 class Old(Machine, data_name="Delays"):

@@ -16,7 +16,7 @@ from dengine_sm.application._model.task_records import PARKED, TASK_REPORT
 from dengine_sm.application._model.task_tables import Tasks
 from dengine_sm.application.failures import SchemaError
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 
 @pytest.fixture
@@ -106,6 +106,7 @@ RINGING = """
 """
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize(("step", "rung"), [(1, 0), (2, 2)])
 async def test_a_quarantined_timer_runs_again_only_if_its_command_was_edited(restart, step, rung):
     first = program(BELL + RINGING).Bell
@@ -166,6 +167,7 @@ async def post_without_delivery(node):
     return await node.execute(Outbox.post, "letter")
 
 
+@pytest.mark.newest_python
 @pytest.mark.parametrize("is_edited", [True, False])
 async def test_a_quarantined_task_runs_at_once_only_if_it_was_edited(restart, caplog, is_edited):
     def park(evaluation):

@@ -16,7 +16,7 @@ from dengine_sm import NotRunningError, ProposalOutcomeUnknown
 from dengine_sm._base.concurrency.job_crashes import JOB_CRASHES, JobCrashes
 from dengine_sm.application._runtime import write_lease
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.usefixtures("virtual_time"), pytest.mark.one_python]
 
 
 @pytest.fixture
@@ -60,6 +60,7 @@ async def test_a_reservation_for_one_batch_of_timers_does_not_outlast_its_commit
     assert log.kinds.count("reservation") == 1
 
 
+@pytest.mark.newest_python
 async def test_a_timer_that_hangs_is_quarantined_and_the_command_behind_it_commits(log, caplog):
     await log.schedule_due(["hangs"], 200)
 
