@@ -6,6 +6,9 @@ import sys
 
 import pytest
 
+ON_NEWEST = [pytest.mark.newest_python, pytest.mark.every_python]
+"""Marks the cases that rely on how the interpreter, or its `asyncio.run`, exits."""
+
 PRELUDE = """
 import asyncio, os, signal, sys, threading, time
 from dengine_sm import NodeBuilder, NodeConfig, SimpleStateMachine, connect, connect_async
@@ -217,20 +220,19 @@ def saved_totals(directory):
 
 
 @pytest.mark.slow
-@pytest.mark.every_python
 @pytest.mark.parametrize(
     ("program", "names"),
     [
-        pytest.param(BARE_AND_IN_A_THREAD, ["one", "two"], id="bare"),
-        pytest.param(AFTER_THE_MAIN_THREAD, ["one"], id="after the main thread"),
+        pytest.param(BARE_AND_IN_A_THREAD, ["one", "two"], id="bare", marks=ON_NEWEST),
+        pytest.param(AFTER_THE_MAIN_THREAD, ["one"], id="after the main thread", marks=ON_NEWEST),
         pytest.param(DURING_A_STOP, ["one", "two"], id="stop"),
         pytest.param(DURING_A_START, ["one"], id="start"),
         pytest.param(SWALLOWED, ["one"], id="swallowed"),
-        pytest.param(ASYNC, ["one", "two"], id="async"),
+        pytest.param(ASYNC, ["one", "two"], id="async", marks=ON_NEWEST),
         pytest.param(NODE, ["one"], id="node"),
         pytest.param(NODE_THAT_GOES_ON, ["one"], id="node that goes on"),
         pytest.param(NODE_THAT_IS_LEAVING, ["one"], id="node that is leaving"),
-        pytest.param(NODE_OF_AN_ENDED_TASK, ["one"], id="node of an ended task"),
+        pytest.param(NODE_OF_AN_ENDED_TASK, ["one"], id="node of an ended task", marks=ON_NEWEST),
         pytest.param(AROUND_UVICORN, ["one"], id="uvicorn"),
     ],
 )
@@ -392,6 +394,7 @@ with connect(Wallet, "./one").serve():
 
 
 @pytest.mark.slow
+@pytest.mark.newest_python
 @pytest.mark.every_python
 def test_a_fork_has_the_default_action_from_its_start_until_it_serves(tmp_path):
     ended = run(PRELUDE + FORKS, tmp_path)
