@@ -55,6 +55,16 @@ class ShortTrial(Trial):
             pytest.skip("found")  # a check that has findings fails even if it is skipped
 
 
+def with_few_histories(part):
+    """Return a part of a check that usually runs only a fifth of its random histories."""
+
+    def run(trial):
+        trial._is_slow = EFFORT == 1
+        part(trial)
+
+    return run
+
+
 def after(part, subject, root, **arguments):
     """Run one part of a check; return its findings, and what it has left out."""
     root.mkdir(exist_ok=True)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import attrs
 import pytest
-from conformance.trials import after
+from conformance.trials import after, with_few_histories
 
 from dengine_sm import SimpleStateMachine
 from dengine_sm.conformance import Workload
@@ -70,7 +70,7 @@ def test_the_upgrade_from_a_class_with_options_is_tested(earlier, name, tmp_path
         earlier_versions=[earlier],
     )
 
-    findings, not_tested = after(check_readable_formats, subject, tmp_path)
+    findings, not_tested = after(with_few_histories(check_readable_formats), subject, tmp_path)
 
     assert bool(findings) == (name == "Forgetful")
     assert not not_tested

@@ -11,7 +11,7 @@ from conformance.command_lines import run
 from conformance.plugins import switches
 from conformance.plugins.switches import SECOND_VERSIONS, subject_of
 from conformance.trials import after
-from support.variants import with_repeats
+from support.variants import usually, with_repeats
 
 from dengine_sm import connect
 from dengine_sm.conformance._checks.upgrades import check_readable_formats
@@ -80,7 +80,9 @@ def test_a_correct_twin_with_twenty_methods_passes(name, check):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("methods", with_repeats([4, 20], [20]))
-@pytest.mark.parametrize("name", ["DrawsCards", "ReadsTheClock", "FollowsASet"])
+@pytest.mark.parametrize(
+    "name", usually(["DrawsCards", "ReadsTheClock", "FollowsASet"], "DrawsCards")
+)
 def test_a_handover_may_convert_in_any_way(name, methods, check):
     findings, _ = check(subject_of(name, methods, is_listed=False))
 

@@ -8,7 +8,7 @@ import re
 import pytest
 from conformance.command_lines import install, run, run_here
 from conformance.plugins import lives, orders, versions
-from conformance.trials import after
+from conformance.trials import after, with_few_histories
 from support.variants import usually, with_repeats
 
 from dengine_sm import connect
@@ -46,9 +46,9 @@ class TestMine(StateMachineTests):
 """
 
 
-def upgrade(cls, root, *earlier):
+def upgrade(cls, root, *earlier, check=check_readable_formats):
     subject = Subject(cls, cls.survives, cls.workload, earlier_versions=earlier)
-    return after(check_readable_formats, subject, root / "kit")
+    return after(check, subject, root / "kit")
 
 
 def commands_in(finding):
@@ -141,10 +141,11 @@ def test_the_order_of_a_set_is_found(tmp_path, fork_server):
 @pytest.mark.parametrize("name", with_repeats(UPGRADES, REPEATS))
 def test_only_a_faulty_upgrade_fails(name, tmp_path):
     cls = UPGRADES[name]
-
-    findings, _ = upgrade(cls, tmp_path, cls.earlier)
-
     expected = getattr(cls, "finding", None)
+    check = with_few_histories(check_readable_formats) if expected else check_readable_formats
+
+    findings, _ = upgrade(cls, tmp_path, cls.earlier, check=check)
+
     assert expected in str(findings) if expected else findings == []
 
 
