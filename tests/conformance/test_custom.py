@@ -6,12 +6,14 @@ import re
 
 import attrs
 import pytest
+from conformance.brief_runs import only_stages
 from conformance.plugins.custom import BANKS, Bank, DurableBank, QueryBank, bank_subject
 from conformance.trials import ShortTrial, after
 from hypothesis import strategies as st
+from support.effort import EFFORT
 from support.variants import with_repeats
 
-from dengine_sm.conformance._checks import crash
+from dengine_sm.conformance._checks import crash, idle_readers
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
@@ -22,15 +24,26 @@ REPEATS = """
     BurnsANumberOnABadNote CachesAnOverdraft ChecksNoNumbers
 """.split()  # noqa: SIM905 - many names
 """Their search is long, and the part of the check that finds them finds another machine, too."""
+LATE_STAGES = {
+    "SnapshotsTheFirstPageOnly": ["SNAP-2/renew_a_large_state"],
+    "SnapshotsOnePageOfSavings": ["SNAP-2/renew_other_collections"],
+    "DropsItsPinAfterManyChunks": ["SNAP-1/snapshot_under_load"],
+    "LeavesACursorOpen": ["READ-1/files_stay_small"],
+}
+"""The stages that find these mistakes. The earlier stages of their checks take seconds."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", with_repeats(MISTAKES, REPEATS))
-def test_a_mistake_is_found(name, tmp_path, fork_server):
+def test_a_mistake_is_found(name, tmp_path, fork_server, monkeypatch):
+    if EFFORT == 1:  # test_engines.py has a mistake that goes through all rounds
+        monkeypatch.setattr(idle_readers, "_ROUNDS", 1)
+
     bank = BANKS[name]
     trial = ShortTrial(bank_subject(name), tmp_path, fork_server, bank.finding)
+    stages = LATE_STAGES.get(name, [])
 
-    with pytest.raises(pytest.fail.Exception, match=bank.finding):
+    with only_stages(*stages), pytest.raises(pytest.fail.Exception, match=bank.finding):
         CHECKS[bank.clause](None, trial)
 
 

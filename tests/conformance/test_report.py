@@ -5,6 +5,7 @@ import re
 
 import attrs
 import pytest
+from conformance.brief_runs import briefly
 from conformance.command_lines import run
 from conformance.trials import after
 
@@ -56,7 +57,8 @@ def test_a_summary_leaves_out_what_the_json_keeps(tmp_path):
     (tmp_path / "lamp.py").write_text(LAMP)
     examples = "switch on", "switch up", "nonsense", "repair later"
     options = " ".join(f"--command '{one}'" for one in examples)
-    options += " --query count --profile quick --json report.json -- -k apply_4"
+    options += " --query count --profile quick --json report.json -- -k apply_4 "
+    options += briefly("FIRST/examples", "APPLY-4/cut_a_long_log")
 
     output = run(f"dengine-sm conformance lamp:Lamp {options}", tmp_path).stdout
 

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from conformance.brief_runs import briefly
 from conformance.command_lines import install, run, run_here
 
 from dengine_sm.conformance import StateMachineTests
@@ -114,7 +115,8 @@ def test_reports_say_what_was_not_tested_and_what_to_supply(tmp_path: Path) -> N
     install(tmp_path, "closing", CLOSING)
     options = "--profile quick --json result.json --report page.html"
 
-    command = f"dengine-sm conformance closing {options} -- -k 'apply_4 or crash_3 or snap_4'"
+    command = f"dengine-sm conformance closing {options} -- -k 'apply_4 or crash_3 or snap_4' "
+    command += briefly("APPLY-4", "CRASH-3", "SNAP-4")
     finished = run(f"PATH={Path(sys.executable).parent} {command}", tmp_path)  # without strace
 
     part, whole, memory = json.loads((tmp_path / "result.json").read_text())["clauses"]

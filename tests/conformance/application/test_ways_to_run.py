@@ -11,9 +11,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from conformance.brief_runs import briefly
 from support.cli import cli
 
 ROOT = Path(__file__).parents[3]
+BRIEFLY = briefly(has_few_sequences=True)
 SHOP = """
 from dengine_sm import Machine, Rejected, command
 from dengine_sm.conformance import MachineTests
@@ -59,7 +61,8 @@ def run(tmp_path: Path):
         return subprocess.run(
             [Path(sys.executable).with_name(program), *arguments],
             cwd=tmp_path,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT, *paths]))},
+            env=os.environ
+            | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT, ROOT / "tests", *paths]))},
             capture_output=True,
             text=True,
         )
@@ -70,8 +73,9 @@ def run(tmp_path: Path):
 @pytest.mark.slow
 def test_a_failing_command_of_an_installed_machine_is_in_every_report(run, tmp_path) -> None:
     reports = "--report r.json --report r.xml --report r.html"
+    options = f"--profile quick {reports} -- -k do_not_fail {BRIEFLY}"
 
-    finished = run(f"dengine-sm conformance tally --profile quick {reports} -- -k do_not", tmp_path)
+    finished = run(f"dengine-sm conformance tally {options}", tmp_path)
 
     result = json.loads((tmp_path / "r.json").read_text())
     assert finished.returncode == 1, finished.stdout + finished.stderr
@@ -87,8 +91,9 @@ def test_a_failing_command_of_an_installed_machine_is_in_every_report(run, tmp_p
 @pytest.mark.slow
 def test_a_test_class_gives_the_command_its_invariants(run) -> None:
     options = "--machine shop:TestAccounts --profile quick"
+    tests = "invariants or user or det_1"
 
-    finished = run(f"dengine-sm conformance {options} -- -k 'invariants or user or det_1'")
+    finished = run(f"dengine-sm conformance {options} -- -k '{tests}' {BRIEFLY}")
     (command,) = {*re.findall("^reproduce: (.*)", finished.stdout, re.M)}  # pytest repeats it in CI
 
     assert re.search("failed  INVARIANTS\n +passed  DET-1\n", finished.stdout), finished.stdout
@@ -99,9 +104,9 @@ def test_a_test_class_gives_the_command_its_invariants(run) -> None:
 
 @pytest.mark.slow
 def test_the_reports_of_a_pass_name_the_lines_that_never_ran(run, tmp_path) -> None:
-    options = "--profile quick --report r.json --report r.html -- -k 'do_not or apply_1'"
+    options = "--profile quick --report r.json --report r.html -- -k 'do_not_fail or apply_1'"
 
-    finished = run(f"dengine-sm conformance shop:Accounts {options}")
+    finished = run(f"dengine-sm conformance shop:Accounts {options} {BRIEFLY}")
 
     blocks = json.loads((tmp_path / "r.json").read_text())["never_ran"]
     assert [(one["line"], one["source"]) for one in blocks] == [(16, "return")]
@@ -111,7 +116,7 @@ def test_the_reports_of_a_pass_name_the_lines_that_never_ran(run, tmp_path) -> N
 
 @pytest.mark.slow
 def test_pytest_names_a_command_that_never_succeeded_and_passes(run) -> None:
-    finished = run("pytest shop.py -q -p no:asyncio -W error -k do_not_fail")
+    finished = run(f"pytest shop.py -q -p no:asyncio -W error -k do_not_fail {BRIEFLY}")
 
     assert finished.returncode == 0, finished.stdout
     assert re.search(r"TestAccounts: sign_up\(\) in \d+ calls: Rejected: not an", finished.stdout)
@@ -120,7 +125,9 @@ def test_pytest_names_a_command_that_never_succeeded_and_passes(run) -> None:
 
 @pytest.mark.slow
 def test_a_finding_keeps_the_values_that_pytest_adds_to_an_assertion(run) -> None:
-    assert "AssertionError: assert 0 == 1" in run("pytest shop.py -k invariants").stdout
+    finished = run(f"pytest shop.py -k invariants {BRIEFLY}")
+
+    assert "AssertionError: assert 0 == 1" in finished.stdout
 
 
 @pytest.mark.parametrize(

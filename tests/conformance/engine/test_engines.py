@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from conformance.brief_runs import briefly
 from conformance.command_lines import run as run_command
 from conformance.plugins import broken_engines, engines, layered
 from conformance.plugins.broken_engines import BROKEN_ENGINES, PARTS, NeverOpensAfterAPowerFailure
@@ -21,6 +22,7 @@ from dengine_sm.conformance._harness.fork_server import ForkServer
 from dengine_sm.conformance._subject import subject
 from dengine_sm.conformance._subject.key_value_workload import key_value_workload
 from dengine_sm.conformance._subject.observers import NEEDS_THREADS
+from dengine_sm.conformance._subject.probes import Probes
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
 
@@ -55,6 +57,7 @@ def trial_of(tmp_path, fork_server):
 def test_a_broken_engine_is_found(engine, trial_of, tmp_path, fork_server):
     trial, part = trial_of(engine), BROKEN_ENGINES[engine]
     clause, run = PARTS[part]
+    trial.probes = Probes(())  # no part needs the source of all broken engines to find a mistake
 
     run(trial)
 
@@ -164,10 +167,9 @@ def test_a_row_that_returns_is_shown_with_its_writes(trial_of):
 def test_a_test_class_holds_views_beside_its_other_checks(tmp_path):
     tests = Path(__file__).parents[2]
     (tmp_path / "test_held.py").write_text(f"import sys; sys.path.append({str(tests)!r}){HELD}")
+    options = f"-k 'start_3 or read_2' {briefly('START-3', 'READ-2/held_views')}"
 
-    finished = run_command(
-        "python -m pytest --dengine-sm-profile quick -k 'start_3 or read_2'", tmp_path
-    )
+    finished = run_command(f"python -m pytest --dengine-sm-profile quick {options}", tmp_path)
 
     assert "1 failed, 1 passed" in finished.stdout
     assert "View.scan(continued after 6 s and " in finished.stdout

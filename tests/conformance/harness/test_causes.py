@@ -13,6 +13,7 @@ from threading import Event
 
 import attrs
 import pytest
+from conformance.brief_runs import briefly
 from conformance.command_lines import run
 from conformance.plugins import custom, engines
 from conformance.plugins.ordinary import Shelf
@@ -157,7 +158,7 @@ def test_the_command_prints_the_cause_with_the_finding(tmp_path, arguments, patt
     (tmp_path / "mine.py").write_text(MISTAKES)
 
     command = f"TMPDIR={tmp_path} dengine-sm conformance --profile quick mine:{arguments}"
-    finished = run(command, tmp_path)
+    finished = run(f"{command} {briefly(shrinks=False)}", tmp_path)
 
     assert re.search(pattern, finished.stdout, re.S), finished.stdout + finished.stderr
     assert "apply_chunk" not in finished.stdout

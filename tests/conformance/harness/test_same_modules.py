@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from conformance.command_lines import install
+from conformance.brief_runs import briefly
+from conformance.command_lines import ROOT, install
 
 import dengine_sm
 
@@ -57,11 +58,12 @@ def python(tmp_path):
         (tmp_path / name).mkdir()
         install(tmp_path / name, "wallet", PLUGIN.format(step=step))
         (tmp_path / name / "wallet_rules.py").write_text(f"STEP = {step}")
-    path = os.pathsep.join([str(tmp_path / "given"), str(tmp_path / "other")])
+    path = os.pathsep.join(map(str, [tmp_path / "given", tmp_path / "other", ROOT / "tests"]))
+    options = briefly("FIRST/examples", "DET-2")
 
     def python(arguments):
         return subprocess.run(
-            [sys.executable, "-P", "-m", *arguments.split()],
+            [sys.executable, "-P", "-m", *arguments.split(), *options.split()],
             cwd=tmp_path,
             env=os.environ | {"PYTHONPATH": path},
             capture_output=True,

@@ -8,6 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from conformance.brief_runs import briefly, only_stages
 from conformance.command_lines import run, run_here
 from conformance.plugins import ordinary
 from support.effort import EFFORT
@@ -140,9 +141,9 @@ def first_pass(tmp_path, fork_server):
     return search
 
 
-def kit(arguments, directory, tests=""):
+def kit(arguments, directory, tests, options=""):
     command = f"dengine-sm conformance {arguments} --profile quick --json result.json"
-    finished = run(f"TMPDIR={directory} {command} -- -k '{tests}'", directory)
+    finished = run(f"TMPDIR={directory} {command} -- -k '{tests}' {options}", directory)
     return finished, json.loads((directory / "result.json").read_text())
 
 
@@ -169,8 +170,9 @@ def test_a_clause_that_is_left_out_hides_no_other_mistake(first_pass):
 @pytest.mark.slow
 def test_a_snapshot_that_a_node_discards_in_a_rare_state_fails_snap_2(tmp_path):
     (tmp_path / "rare.py").write_text(RARELY_DISCARDED)
+    options = briefly("FIRST/examples", "FIRST/many_items", shrinks=False)
 
-    finished, _ = kit("rare:Total --command 1 --query total", tmp_path, "snap_2")
+    finished, _ = kit("rare:Total --command 1 --query total", tmp_path, "snap_2", options)
 
     assert finished.returncode == 1
     assert "a node discards the snapshot" in finished.stdout
@@ -179,8 +181,10 @@ def test_a_snapshot_that_a_node_discards_in_a_rare_state_fails_snap_2(tmp_path):
 
 @pytest.mark.slow
 def test_what_breaks_no_clause_gets_a_warning(first_pass):
-    warnings = {clause: what for clause, (what, _) in first_pass("Careless").warnings.items()}
+    with only_stages("FIRST/examples"):
+        first = first_pass("Careless")
 
+    warnings = {clause: what for clause, (what, _) in first.warnings.items()}
     assert warnings["APPLY-5"].endswith("has another result if earlier commands were rejected")
     assert re.search(r"b'all' raises ZeroDivisionError: .*ordinary.py:\d+", warnings["READ-5"])
 
@@ -200,8 +204,9 @@ def test_a_correct_machine_passes_and_its_rejected_example_is_named(name, first_
 @pytest.mark.slow
 def test_a_late_finding_is_listed_under_its_cause_with_its_whole_history(tmp_path):
     arguments = "conformance.plugins.ordinary:SavesOnePage --command 'put tea 5' --query all"
+    options = briefly("FIRST/examples", "SNAP-1/apply_beside_a_large_state", shrinks=False)
 
-    finished, result = kit(arguments, tmp_path, "snap_1 or snap_2 or det_1")
+    finished, result = kit(arguments, tmp_path, "snap_1 or snap_2 or det_1", options)
 
     assert [one["outcome"] for one in result["clauses"]] == ["skipped", "failed", "skipped"]
     assert re.findall(r"^(\S+) is broken", finished.stdout, re.M) == ["SNAP-2"]
@@ -226,7 +231,8 @@ def test_nothing_counts_as_tested_if_no_command_is_accepted(tmp_path):
 def outcomes_of_suite(options, directory):
     (directory / "test_mine.py").write_text(SUITE)
     (directory / "conftest.py").write_text(KNOWN_FAILURE)
-    output = run(f"pytest -v {options}", directory).stdout
+    stages = briefly("FIRST/examples", "START-3", "DET-2", shrinks=False)
+    output = run(f"pytest -v {options} {stages}", directory).stdout
     return " ".join(re.findall(r"^(?:test_mine\S+|\[gw.*%\]) (\w+)", output, re.M))
 
 
@@ -263,10 +269,10 @@ def test_only_a_test_that_has_failed_hides_others(options, expected, tmp_path):
 @pytest.mark.slow
 def test_a_worker_reports_a_mistake_that_an_excused_one_would_hide(tmp_path):
     (tmp_path / "test_mine.py").write_text(SUITE + LEAP_DAY)
+    tests = "LeapDay and (apply_5 or det_2 or crash_1 or crash_2)"
+    options = briefly("FIRST/examples", "DET-2", shrinks=False)
 
-    output = run(
-        "pytest -n 1 -k 'LeapDay and (apply_5 or det_2 or crash_1 or crash_2)'", tmp_path
-    ).stdout
+    output = run(f"pytest -n 1 -k '{tests}' {options}", tmp_path).stdout
 
     assert "APPLY-5 is broken: " in output
     assert "DET-2 is broken too" in output
@@ -324,7 +330,8 @@ def test_an_exception_for_another_spelling_is_a_warning(tmp_path, fork_server):
 
     with closing(Trial(subject, "quick", tmp_path, 0, fork_server)) as trial, trial.judging(""):
         first = FirstPass(trial)
-        assert first.short_histories() is None
+        with only_stages("FIRST/examples", "FIRST/spellings"):
+            assert first.short_histories() is None
 
     what, _ = first.warnings["APPLY-5"]
     assert what.startswith("another spelling of a name raises KeyError: 'b-12'")

@@ -19,6 +19,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+from conformance.brief_runs import only_stages
 from conformance.plugins import protocols
 from support.effort import EFFORT
 from support.variants import with_repeats
@@ -79,7 +80,7 @@ def test_the_summary_says_that_an_example_works_with_an_answer(trial_of):
 
 @pytest.mark.slow
 def test_an_apply_that_always_gives_the_same_answer_gets_a_warning(trial_of):
-    with trial_of("NeverAnswers") as trial:
+    with trial_of("NeverAnswers") as trial, only_stages("FIRST/examples", "SEARCH"):
         first = FirstPass(trial)
 
         assert first.run() is None

@@ -8,6 +8,7 @@ import re
 import sys
 
 import pytest
+from conformance.brief_runs import briefly
 from conformance.command_lines import run
 
 from dengine_sm.conformance._search.never_ran import never_ran, summary_lines
@@ -164,7 +165,9 @@ def test_the_command_names_them_in_the_summary_the_page_and_the_json(project):
 @pytest.mark.slow
 @pytest.mark.every_python
 def test_a_suite_names_them_for_an_engine_too_and_joins_its_workers(project):
-    output = run("pytest -n 2 -k 'apply_1 or start_3'", project).stdout
+    options = briefly("FIRST/engine_scenarios", "FIRST/examples", "FIRST/malformed", "START-3")
+
+    output = run(f"pytest -n 2 -k 'apply_1 or start_3' {options}", project).stdout
 
     assert listed(output, "TestCounter") == EXPECTED
     assert listed(output, "TestEngine") == ["test_mine.py:11: raise TypeError  # never"]
