@@ -10,6 +10,7 @@ import urllib.request
 from contextlib import contextmanager
 
 import pytest
+from support.effort import EFFORT
 from support.ports import free_port
 
 pytestmark = pytest.mark.kernel
@@ -151,6 +152,7 @@ def test_a_plugin_is_selected_by_name_and_keeps_a_key_through_a_kill(python, tmp
 
 @pytest.mark.slow
 def test_the_kit_checks_a_plugin(python):
+    kit = "conformance", "sqlite", "--profile", "quick" if EFFORT == 1 else "standard"
     checks = "-k", "apply_1 or snap_2", "-p", "no:cacheprovider"
 
-    assert "2 passed" in python.run(*CLI, "conformance", "sqlite", "--", *checks)
+    assert "2 passed" in python.run(*CLI, *kit, "--", *checks)

@@ -12,12 +12,14 @@ from support.peers import processes_with, skip_without_etcd
 from support.polling import until
 from support.sled import BUILD_TIMEOUT
 from support.sled import sled as sled
+from support.variants import usually
 
 
 @pytest.mark.slow
 @BUILD_TIMEOUT
-@pytest.mark.parametrize("backend", ["rocksdb", "sled"])
+@pytest.mark.parametrize("backend", usually(["rocksdb", "sled"], "rocksdb"))
 def test_a_killed_host_catches_up(backend, request, tmp_path):
+    """The scripts differ only in the backend, and test_sled_example.py kills a node on sled."""
     skip_without_etcd()
     if backend == "sled":
         request.getfixturevalue("sled")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import subprocess
 import sys
 import tomllib
@@ -15,6 +16,7 @@ from support.programs import Programs
 from support.shell import Shell
 from support.sled import BUILD_TIMEOUT, EXAMPLE, cargo_environment
 from support.sled import sled as sled
+from support.variants import checks
 
 pytestmark = [pytest.mark.slow, BUILD_TIMEOUT]
 
@@ -97,11 +99,20 @@ def test_all_crates_are_locked_and_come_from_crates_io():
 
 
 def test_it_passes_the_kit(shell, tmp_path):
+    """A usual run has the checks of what the plugin adds to sled: its close, batches and views.
+
+    The tests below cover damaged files, a full disk, large values and the installing of snapshots.
+    """
+    expected = {"START-2", "CRASH-1", "CRASH-2", "SNAP-1", "READ-1", "READ-2"}
     profile = "quick" if EFFORT == 1 else "standard"
+    options = shlex.join(["--profile", profile, "--", *checks(*expected)])
 
-    output = shell.run(f"dengine-sm conformance sled --profile {profile} --json report.json")
+    output = shell.run(f"dengine-sm conformance sled --json report.json {options}")
 
-    assert json.loads((tmp_path / "report.json").read_text())["verdict"] == "passed", output
+    report = json.loads((tmp_path / "report.json").read_text())
+    passed = {one["clause"] for one in report["clauses"] if one["outcome"] == "passed"}
+    assert expected <= passed, output
+    assert report["verdict"] == ("incomplete" if EFFORT == 1 else "passed"), output
 
 
 @pytest.mark.parametrize("line", ["fmt --check", "clippy --release --locked -- -D warnings"])
