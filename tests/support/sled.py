@@ -11,15 +11,21 @@ from pathlib import Path
 
 import pytest
 
+from support.effort import EFFORT
+
 EXAMPLE = Path(__file__).parents[2] / "examples/dengine-sm-sled"
 BUILD_TIMEOUT = pytest.mark.timeout(1200)
 """Any test that uses sled may have to wait for the compiler."""
+_QUICK_BUILD = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "1", "CARGO_PROFILE_RELEASE_LTO": "off"}
+"""A usual run spends more time on compiling sled than in it. A longer run builds it as users do."""
 
 
 def cargo_environment() -> dict[str, str]:
     """Return variables that keep cargo's output out of the checkout."""
     target = Path(os.environ["SHARED_BY_TESTS"], "cargo")
-    return {"CARGO_TARGET_DIR": str(target), "PYO3_PYTHON": sys.executable, **os.environ}
+    profile = _QUICK_BUILD if EFFORT == 1 else {}
+
+    return {"CARGO_TARGET_DIR": str(target), "PYO3_PYTHON": sys.executable, **profile, **os.environ}
 
 
 def _installed() -> Path:
