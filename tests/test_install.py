@@ -64,6 +64,7 @@ class Environment(Shell):
             PIP_NO_COMPILE="0",
         )
         self.link(["pip", "setuptools", *CORE["dependencies"]])
+        shutil.copy(ROOT / "tests/quick_exit.pth", self.packages)
         copy_sources(directory / "a clone")
 
     def in_clone(self, lines):

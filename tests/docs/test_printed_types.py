@@ -27,7 +27,10 @@ def blocks_of(page: Path, language: str) -> list[str]:
 
 def files_of(page: Path) -> dict[str, str]:
     """Return a page's program, the files that it names in a first line, and its fragments."""
-    files = {"wallet.py": blocks_of(GUIDE, "python")[0], "program.py": ""}
+    files = {}
+    if re.search(r"(from|import) wallet\b", page.read_text()):
+        files["wallet.py"] = blocks_of(GUIDE, "python")[0]
+
     for block in blocks_of(page, "python"):
         named = re.match(r"# (\w+\.py)\n", block)
         name = named[1] if named else "program.py"

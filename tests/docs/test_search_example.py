@@ -24,8 +24,6 @@ from support.variants import checks
 from dengine_sm import CorruptionError, Entry, QueryError, SnapshotMetadata
 from dengine_sm.client import BlockingClient
 
-pytestmark = pytest.mark.free_threaded
-
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-search"
 MODULE = PLUGIN / "dengine_sm_search.py"
@@ -75,6 +73,7 @@ def history(count, seed=0):
     ]
 
 
+@pytest.mark.free_threaded
 def test_a_stop_closes_the_files_although_the_thread_of_the_start_is_idle(tmp_path):
     index = SearchIndex(tmp_path)
 
@@ -89,6 +88,7 @@ def searches(index):
     return [index.handle_query(query) for query in SEARCHES]
 
 
+@pytest.mark.free_threaded
 def test_a_search_ranks_the_present_documents(index):
     apply(index, b"put 9 tea", b"put 1 tea for two", b"put 2 tea", b"put 3 tea", b"put 4 tea")
     apply(index, b"delete 3", b"put 4 coffee", b"delete 77", b"")
@@ -132,6 +132,7 @@ def test_a_bad_query_is_the_callers_error(index, query):
     assert index.handle_query(b"tea") == b"[1]"
 
 
+@pytest.mark.free_threaded
 @pytest.mark.parametrize(
     "text",
     ["", "a\0b", "\r\n\x85\u2028\u2029", "\ufeff'\"\\{0}", "\uffff\U0001f375", "é" * 40_000, "007"],
