@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
-import shlex
 import sys
 from pathlib import Path
 
 import pytest
-from support.effort import EFFORT
 from support.shell import Shell
-from support.variants import checks
 
 GUIDES = Path(__file__).parents[2] / "docs/plugins"
 WRITE = (GUIDES / "write-a-state-machine.md").read_text()
@@ -42,15 +38,11 @@ def shell(tmp_path: Path) -> Shell:
 
 @pytest.mark.slow
 def test_the_plugin_passes_the_kit(shell: Shell) -> None:
-    """In a usual run, test_queue_example.py has all checks of a class with four methods."""
     _install, kit, _run = block_with(WRITE, "dengine-sm conformance").splitlines()
-    expected = {"START-2", "APPLY-1", "SNAP-2", "DET-2"}
 
-    output = shell.run(f"{kit} --json result.json -- {shlex.join(checks(*expected))}")
+    output = shell.run(kit)
 
-    clauses = json.loads((shell.directory / "result.json").read_text())["clauses"]
-    assert expected <= {one["clause"] for one in clauses if one["outcome"] == "passed"}
-    assert EFFORT == 1 or output.endswith("verdict: passed")
+    assert output.endswith("verdict: passed")
 
 
 @pytest.mark.slow
