@@ -34,9 +34,14 @@ def only_stages(*names: str) -> Iterator[None]:
         yield
 
 
-def _names_of(stage) -> set[str]:
+def name_of(stage) -> str:
+    """Return the name of a row of the table, such as `APPLY-5/look_for_traces`."""
     run = getattr(stage.run, "func", stage.run)
-    return {stage.clause, f"{stage.clause}/{getattr(run, '__name__', run)}"}
+    return f"{stage.clause}/{getattr(run, '__name__', run)}"
+
+
+def _names_of(stage) -> set[str]:
+    return {stage.clause, name_of(stage)}
 
 
 def briefly(*stages: str, shrinks: bool = True, has_few_sequences: bool = False) -> str:

@@ -37,7 +37,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tests"))
 
-from conformance.plugins import (  # noqa: E402 - found by the line above
+from conformance.brief_runs import name_of  # noqa: E402 - found by the line above
+from conformance.plugins import (  # noqa: E402
     broken_engines,
     broken_tallies,
     engines,
@@ -58,7 +59,7 @@ from dengine_sm.conformance._log_store.suite import CHECKS as STORE_CHECKS  # no
 from dengine_sm.conformance._log_store.trial import StoreTrial  # noqa: E402
 from dengine_sm.conformance._machine_class import class_subject, machine_tests_of  # noqa: E402
 from dengine_sm.conformance._search.first_pass import FirstPass  # noqa: E402
-from dengine_sm.conformance._stages import NEEDS, STAGES, Kind, NotBound, Stage  # noqa: E402
+from dengine_sm.conformance._stages import NEEDS, STAGES, Kind, NotBound  # noqa: E402
 from dengine_sm.conformance._subject.subject import EXAMPLES_VARIABLE, Subject  # noqa: E402
 from dengine_sm.conformance._subject.trial import Trial  # noqa: E402
 from dengine_sm.conformance._suite import CHECKS  # noqa: E402
@@ -94,12 +95,6 @@ ALONE = {
     "RemembersAThousandKeys": "SIZE",
 }
 """Plugins with the only stages that find their mistake, or the only clause whose check does."""
-
-
-def name_of(stage: Stage) -> str:
-    """Return the name of a row of the table, such as `APPLY-5/look_for_traces`."""
-    run = stage.run.func if isinstance(stage.run, partial) else stage.run
-    return f"{stage.clause}/{run if isinstance(run, str) else run.__name__}"
 
 
 STAGE_NAMED = {name_of(stage): stage for stage in STAGES if not isinstance(stage.run, NotBound)}
