@@ -5,7 +5,12 @@ import sys
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.full_exit, pytest.mark.free_threaded]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.full_exit,
+    pytest.mark.free_threaded,
+    pytest.mark.newest_python,
+]
 
 PROGRAM = """
 import asyncio, gc, os, threading
@@ -47,6 +52,7 @@ def run(directory, code):
     return done.stdout, sorted(named)
 
 
+@pytest.mark.every_python
 def test_warns_once_for_each_line_and_keeps_the_node(tmp_path):
     code = """
 serve("a/", "b/", "c/")
@@ -97,6 +103,7 @@ gc.collect()
     assert run(tmp_path, code) == ("1\n", [])
 
 
+@pytest.mark.every_python
 def test_warns_only_when_the_last_copy_is_dropped(tmp_path):
     code = """
 import copy
