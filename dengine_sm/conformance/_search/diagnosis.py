@@ -16,7 +16,9 @@ from typing import Any
 
 import attrs
 
+from dengine_sm._adapters.simple import SimpleStateMachine
 from dengine_sm._adapters.simple.adapter import Adapter
+from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._checks.determinism import expect_log_alone
 from dengine_sm.conformance._checks.snapshot import has_its_checksum
@@ -150,7 +152,12 @@ class Diagnosis:
         case.history.pop()
 
     def _names(self, driver: Driver) -> str:
-        return ", ".join({**driver.reads, **self._reads})
+        """Return the names of the reads, for a history; the library's own `len` is left out."""
+        names = [*{**driver.reads, **self._reads}]
+        if len(names) > 1 and _has_only_the_librarys_len(driver):
+            names.remove("len()")
+
+        return ", ".join(names)
 
     @property
     def _clause_of_reads(self) -> str:
@@ -344,3 +351,12 @@ def shortest(
         return blamed if blamed and blamed.clause in clauses else finding
 
     return finding
+
+
+def _has_only_the_librarys_len(driver: Driver) -> bool:
+    """Tell whether a class with four methods has no `len` of its own that a node would call."""
+    if not driver.has_four_methods:
+        return False
+
+    cls = type(authors_object(driver.machine))
+    return not issubclass(cls, SimpleStateMachine) or cls.len is SimpleStateMachine.len

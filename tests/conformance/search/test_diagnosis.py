@@ -60,3 +60,40 @@ def test_both_sides_and_the_cause_are_named(tmp_path, machine, first, second, ca
     assert cause == [line[:18] for line in lines if line.startswith("cause")]
     report = finding.as_json()
     assert (report["has_reference"], report["sides"]["second"]) == (False, second)
+
+
+class CountsItsQueries(Forgetful):
+    def query(self, query):
+        self.total += 1
+        return super().query(query)
+
+
+class AlsoCountsItems(CountsItsQueries):
+    def len(self):
+        return 1
+
+
+class PlainlyCountsItsQueries:
+    snapshot_format = "count/1"
+    apply, save, load = Forgetful.apply, Forgetful.save, Forgetful.load
+    total = 0
+
+    def query(self, query):
+        self.total += 1
+        return b"%d" % self.total
+
+
+@pytest.mark.parametrize(
+    ("machine", "names_len"),
+    [(CountsItsQueries, False), (PlainlyCountsItsQueries, False), (AlsoCountsItems, True)],
+)
+def test_a_history_names_len_only_if_the_author_has_written_it(tmp_path, machine, names_len):
+    workload = Workload("sum", [b"1"], queries=[b"total"])
+    trial = Trial(Subject(machine, Survives.NOTHING, workload), "quick", tmp_path)
+    diagnosis = Diagnosis(trial, History([Entry(1, 1, 1, 1, b"1")]), CLAUSES)
+
+    _, finding = diagnosis.run([Diagnosis.plain_run, Diagnosis.repeated, Diagnosis.with_reads])
+
+    history = "\n".join(finding.history)
+    assert "query(b'total')" in history
+    assert ("len()" in history) == names_len
