@@ -106,7 +106,7 @@ def put_odd_rows(trial: Trial) -> None:
     # Few keys precede the longest value. An engine may store it in one block with the rows before
     # it, and then unpacks it again for each of those rows.
     rows[b"\0\0"] = noise.ljust(most_value, b"\0")
-    rows[b"too long"] = bytes(most_value + 1)
+    rows[b"v1"] = bytes(most_value + 1)
 
     with trial.case([[(encode_command(Put(*row)), 0) for row in rows.items()]]) as case:
         driver = case.open()
