@@ -99,11 +99,11 @@ def test_all_crates_are_locked_and_come_from_crates_io():
 
 
 def test_it_passes_the_kit(shell, tmp_path):
-    """A usual run has the checks of what the plugin adds to sled: its close, batches and views.
+    """A usual run has the checks of what the plugin adds to sled, such as batches and views.
 
-    The tests below cover damaged files, a full disk, large values and the installing of snapshots.
+    The tests below cover damaged files, a full disk and the installing of snapshots.
     """
-    expected = {"START-2", "CRASH-1", "CRASH-2", "SNAP-1", "READ-1", "READ-2"}
+    expected = {"START-2", "CRASH-1", "CRASH-2", "SNAP-1", "READ-1", "READ-2", "READ-3"}
     profile = "quick" if EFFORT == 1 else "standard"
     options = shlex.join(["--profile", profile, "--", *checks(*expected)])
 

@@ -288,6 +288,7 @@ def roll(peers, **variables):
     return rows
 
 
+@pytest.mark.newer_etcd
 def test_three_rolling_restarts_change_the_secret(peers):
     old, new = peers.found().secret.read_text().strip(), new_line()
 

@@ -70,7 +70,10 @@ def test_the_upgrade_from_a_class_with_options_is_tested(earlier, name, tmp_path
         earlier_versions=[earlier],
     )
 
-    findings, not_tested = after(with_few_histories(check_readable_formats), subject, tmp_path)
+    is_faulty = name == "Forgetful"
+    check = with_few_histories(check_readable_formats) if is_faulty else check_readable_formats
 
-    assert bool(findings) == (name == "Forgetful")
+    findings, not_tested = after(check, subject, tmp_path)
+
+    assert bool(findings) == is_faulty
     assert not not_tested

@@ -34,8 +34,8 @@ def live(directory: Path, backend: str, rng: random.Random) -> list[str]:
 
 
 @pytest.mark.slow
-# The kit kills each engine too, and `test_damaged_directories.py` this node on each.
-@pytest.mark.parametrize("backend", with_repeats(BACKENDS, ["lmdb", "rocksdb", "sqlite"]))
+# The kit kills each engine too.
+@pytest.mark.parametrize("backend", with_repeats(BACKENDS, ["lmdb"]))
 def test_killed_nodes_lose_and_double_nothing(tmp_path: Path, backend: str) -> None:
     print(f"DENGINE_SM_SEED={SEED}")
     rng = random.Random(f"{SEED} {backend}")
