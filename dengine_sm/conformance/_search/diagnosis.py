@@ -16,9 +16,7 @@ from typing import Any
 
 import attrs
 
-from dengine_sm._adapters.simple import SimpleStateMachine
 from dengine_sm._adapters.simple.adapter import Adapter
-from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._checks.determinism import expect_log_alone
 from dengine_sm.conformance._checks.snapshot import has_its_checksum
@@ -154,10 +152,17 @@ class Diagnosis:
     def _names(self, driver: Driver) -> str:
         """Return the names of the reads, for a history; the library's own `len` is left out."""
         names = [*{**driver.reads, **self._reads}]
-        if len(names) > 1 and _has_only_the_librarys_len(driver):
+        if len(names) > 1 and not self._has_own_len(driver):
             names.remove("len()")
 
         return ", ".join(names)
+
+    def _has_own_len(self, driver: Driver) -> bool:
+        """Tell whether the read `len()` runs the author's code, in the class or in the workload."""
+        if not driver.has_four_methods or "len()" in self._trial.workload.reads:
+            return True
+
+        return "len" in driver.machine.runner.offered()
 
     @property
     def _clause_of_reads(self) -> str:
@@ -351,12 +356,3 @@ def shortest(
         return blamed if blamed and blamed.clause in clauses else finding
 
     return finding
-
-
-def _has_only_the_librarys_len(driver: Driver) -> bool:
-    """Tell whether a class with four methods has no `len` of its own that a node would call."""
-    if not driver.has_four_methods:
-        return False
-
-    cls = type(authors_object(driver.machine))
-    return not issubclass(cls, SimpleStateMachine) or cls.len is SimpleStateMachine.len

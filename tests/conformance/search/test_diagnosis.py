@@ -73,6 +73,11 @@ class AlsoCountsItems(CountsItsQueries):
         return 1
 
 
+class HasAHelperNamedLen(CountsItsQueries):
+    def len(self, queue):
+        return 1
+
+
 class PlainlyCountsItsQueries:
     snapshot_format = "count/1"
     apply, save, load = Forgetful.apply, Forgetful.save, Forgetful.load
@@ -84,11 +89,17 @@ class PlainlyCountsItsQueries:
 
 
 @pytest.mark.parametrize(
-    ("machine", "names_len"),
-    [(CountsItsQueries, False), (PlainlyCountsItsQueries, False), (AlsoCountsItems, True)],
+    ("machine", "reads", "names_len"),
+    [
+        (CountsItsQueries, {}, False),
+        (PlainlyCountsItsQueries, {}, False),
+        (HasAHelperNamedLen, {}, False),
+        (AlsoCountsItems, {}, True),
+        (CountsItsQueries, {"len()": lambda _: 0}, True),
+    ],
 )
-def test_a_history_names_len_only_if_the_author_has_written_it(tmp_path, machine, names_len):
-    workload = Workload("sum", [b"1"], queries=[b"total"])
+def test_a_history_names_len_only_if_the_author_has_written_it(tmp_path, machine, reads, names_len):
+    workload = Workload("sum", [b"1"], reads=reads, queries=[b"total"])
     trial = Trial(Subject(machine, Survives.NOTHING, workload), "quick", tmp_path)
     diagnosis = Diagnosis(trial, History([Entry(1, 1, 1, 1, b"1")]), CLAUSES)
 
