@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from etcd_machinery import members
 from support.effort import EFFORT
+from support.recovery import patient_beside_other_tests  # noqa: F401 - a fixture
 
 from dengine_sm.conformance import LogStoreTests
 

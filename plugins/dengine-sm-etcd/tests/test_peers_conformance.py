@@ -7,6 +7,7 @@ import pytest
 from dengine_sm_etcd._peers.addresses import port_of
 from dengine_sm_etcd._peers.store import PeersStore
 from support.peers import local_peers
+from support.recovery import patient_beside_other_tests  # noqa: F401 - a fixture
 
 from dengine_sm.conformance import LogStoreTests
 from dengine_sm.plugin_support import log_options

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from dengine_sm_nats._store import NatsStore
 from dengine_sm_nats.options import NatsLogOptions
+from support.recovery import patient_beside_other_tests  # noqa: F401 - a fixture
 
 from dengine_sm.conformance import LogStoreTests
 

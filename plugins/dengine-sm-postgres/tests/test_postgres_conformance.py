@@ -7,6 +7,7 @@ import signal
 import pytest
 from dengine_sm_postgres import PostgresLogOptions
 from dengine_sm_postgres._store import PostgresStore
+from support.recovery import patient_beside_other_tests  # noqa: F401 - a fixture
 
 from dengine_sm.conformance import LogStoreTests
 
