@@ -8,7 +8,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from itertools import product
 from random import Random
 from uuid import UUID
 
@@ -18,6 +17,7 @@ from support.cli import cli
 from support.effort import EFFORT
 from support.logs import LOGS, location
 from support.migrations import shop
+from support.variants import combinations
 
 RECORDS = r"""
 from datetime import *
@@ -253,11 +253,7 @@ releases/test_stored_63291a5.py runs one on NATS, and the etcd plugin's test_etc
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(EFFORT))
 @pytest.mark.parametrize(
-    ("log", "destination"),
-    [
-        pytest.param(*one, marks=() if one in USUAL else pytest.mark.exhaustive)
-        for one in product(["directory", *LOGS], ["lite", "postgres"])
-    ],
+    ("log", "destination"), combinations(["directory", *LOGS], ["lite", "postgres"], usual=USUAL)
 )
 def test_a_mirror_equals_an_export(log, destination, seed, request, tmp_path):
     copy, rng = request.getfixturevalue(destination), Random(f"{log} {destination} {seed}")

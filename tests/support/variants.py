@@ -13,7 +13,15 @@ def spread(*axes):
     """Return all combinations. A usual run takes just enough for each value to appear."""
     axes = [[*axis] for axis in axes]
     usual = [tuple(axis[at % len(axis)] for axis in axes) for at in range(max(map(len, axes)))]
-    return [pytest.param(*one, marks=() if one in usual else _EXHAUSTIVE) for one in product(*axes)]
+    return combinations(*axes, usual=usual)
+
+
+def combinations(*axes, usual):
+    """Return all combinations. A usual run takes only the tuples in `usual`."""
+    return [
+        pytest.param(*values, marks=() if values in usual else _EXHAUSTIVE)
+        for values in product(*axes)
+    ]
 
 
 def usually(values, *usual):

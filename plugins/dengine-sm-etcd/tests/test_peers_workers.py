@@ -109,10 +109,12 @@ def test_a_keeper_gives_way_to_new_settings_and_to_the_command_member(peers):
     start_worker(peers, "new", peers.url(0) + "&quota_bytes=1000000000")
     until_sold(peers, "new")
     worker.kill()
-    until(
-        lambda: "=1000000000" in str((etcd := peers.etcd(0)) and etcd.as_dict(["cmdline"])),
-        interval_s=0.3,
-    )
+
+    def has_the_new_quota():
+        etcd = peers.etcd(0)
+        return etcd is not None and "=1000000000" in str(etcd.as_dict(["cmdline"]))
+
+    until(has_the_new_quota, interval_s=0.3)
 
     peers.start(0)
     peers.until_printed(0, "its member votes")

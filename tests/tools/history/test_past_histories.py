@@ -7,7 +7,6 @@ import runpy
 import sqlite3
 import uuid
 from contextlib import ExitStack, closing
-from itertools import product
 from pathlib import Path
 from random import Random
 
@@ -19,6 +18,7 @@ from support.etcd import run_etcd
 from support.nodes import ENGINES
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.site import site, version_2
+from support.variants import combinations
 
 from dengine_sm import ConfigError, connect
 
@@ -36,10 +36,7 @@ SHOWN = "[(key, user.age) for key, user in self.users.items()]"
 # The kit tests each store, `cli/test_cli_urls.py` reads the history of each log, and
 # `tools/test_purge.py` purges each backend.
 USUAL = ("file", "postgres"), ("sqlite", "embedded")
-BACKENDS_AND_LOGS = [
-    pytest.param(*pair, marks=() if pair in USUAL else pytest.mark.exhaustive)
-    for pair in product(ENGINES, ["postgres", "etcd", "nats", "embedded"])
-]
+BACKENDS_AND_LOGS = combinations(ENGINES, ["postgres", "etcd", "nats", "embedded"], usual=USUAL)
 
 
 @pytest.fixture
