@@ -14,7 +14,7 @@ STATES         the state directories that a node created; it deletes no others
 .options       which options of a plugin were set; see `noted_options.py`
 .earlier-options   which were set before; see `node/_backup/earlier_options.py`
 .elapsed       a custom machine's elapsed time at the last start or stop; see `log/_elapsed.py`
-.conversion    exists during a handover; see `unpublished_conversion.py`
+.conversion    exists until a host has the common state; see `unpublished_conversion.py`
 .last-copy     keeps a cache from expiring; see `_start/cache_expiry.py`
 .connect/      has the retention; see `log/_stored_retention.py`
 state-<n>/     private to the state machine

@@ -1,8 +1,9 @@
 """Keeps a host from restarting on its own conversion, after another host has published one.
 
-`_handover.py` explains conversions. A running host notices the other conversion, and adopts it. For
-a host that ends before that, the file `.conversion` says that its state and its snapshots are in
-doubt. That file is the CBOR array `[1, the log index before the version entry]`.
+`_conversions.py` explains conversions. A running host notices the other conversion, and adopts it.
+For a host that ends before that, the file `.conversion` says that its state and its snapshots are
+in doubt. That file is the CBOR array `[1, index]`: a snapshot that is published after that log
+index replaces them. It is the index before the version entry, or that of a later vote.
 """
 
 from __future__ import annotations
@@ -31,11 +32,6 @@ class UnpublishedConversion:
     _directory: DataDirectory
     _snapshots: SnapshotStore
 
-    @property
-    def is_noted(self) -> bool:
-        """Whether the directory has the note."""
-        return (self._directory.path / CONVERSION).exists()
-
     def note(self, index: int) -> None:
         """Record durably that this host converts the state at the log index `index`."""
         write_file(self._directory.path / CONVERSION, encode([1, index]))
@@ -47,7 +43,7 @@ class UnpublishedConversion:
 
     async def drop_if_overtaken(self, log: SharedLog) -> None:
         """Make this start load the published conversion, if there is one, in place of its own."""
-        index = await in_thread(self._noted_index)
+        index = await in_thread(self.noted_index)
         if index is None:
             return
 
@@ -63,7 +59,8 @@ class UnpublishedConversion:
             if snapshot.metadata.last_included.index >= index:
                 self._snapshots.remove(snapshot.directory)
 
-    def _noted_index(self) -> int | None:
+    def noted_index(self) -> int | None:
+        """Return the log index in the note; None without a note."""
         with suppress_unless_shortage(StorageError, ValueError):
             match decode(read_file(self._directory.path / CONVERSION)):
                 case [1, int(index)]:

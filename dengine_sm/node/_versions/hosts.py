@@ -34,17 +34,25 @@ class HostVersions:
     hosts: Mapping[str, str] = attrs.Factory(dict)
     """The version of each live host, by the name of its node; empty if it announces none."""
     not_serving: frozenset[str] = frozenset()
-    """The hosts that stop or start. One that starts still shows its earlier process's version."""
+    """The hosts that stop or start."""
+    with_conversion: frozenset[str] = frozenset()
+    """The hosts that have yet to publish or adopt the common state after a version entry."""
 
     @classmethod
     def of(
-        cls, log_version: str, duties: Mapping[str, Duty], live: Collection[str]
+        cls,
+        log_version: str,
+        duties: Mapping[str, Duty],
+        live: Collection[str],
+        with_conversion: Collection[str] = (),
     ) -> HostVersions:
         """Combine the latest duty records with the names of the live nodes."""
         of_live = {node: duty for node, duty in duties.items() if node in live}
         hosts = {node: duty.format.removeprefix(_DAEMONIC) for node, duty in of_live.items()}
         not_serving = {node for node, duty in of_live.items() if duty.activity == Activity.STOPS}
-        return cls(log_version, hosts, frozenset(not_serving))
+        return cls(
+            log_version, hosts, frozenset(not_serving), frozenset(hosts.keys() & with_conversion)
+        )
 
     @property
     def awaiting(self) -> dict[str, str]:
@@ -91,9 +99,12 @@ class HostVersions:
         """Return `shared_log.versions` of a status, given the `[node] name` of each node."""
         names = shown_names(self.hosts, host_names)
         hosts = {names[node]: version or None for node, version in self.hosts.items()}
-        return {
+        described: dict[str, object] = {
             "log": self.log_version,
             "hosts": dict(sorted(hosts.items())),
             "switch_to": self.next_version,
             "held_up_by": sorted(names[node] for node in self.holding_up),
         }
+        if self.with_conversion:
+            described["yet_to_adopt"] = sorted(names[node] for node in self.with_conversion)
+        return described
