@@ -91,7 +91,8 @@ NEARBY_TESTS = {
         node/_state/machine_manager.py
         node/_state/rebuild.py
         node/_state/reuse.py
-        node/_handover.py
+        node/_conversions.py
+        node/_old_entries.py
         node/_upgrade.py
     """,
     "node/backup node/start": "node/_auto_restore.py",

@@ -114,7 +114,7 @@ async def test_a_host_that_skips_a_mark_repeats_its_duty_at_once(cluster, log):
 
 async def test_a_declined_mark_is_reported_to_a_node_that_has_asked_for_it(cluster, log):
     mark = await cluster.mark()
-    await cluster.tell(_records.pack_handover("b", mark.index, is_offer=False))
+    await cluster.tell(_records.pack_awaits("b", mark.index))
 
     log.decline_mark(mark.index)
     log.decline_mark(99)

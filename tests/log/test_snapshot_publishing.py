@@ -17,8 +17,8 @@ from dengine_sm.log._records import (
     Position,
     Retention,
     header_in,
+    pack_awaits,
     pack_duty,
-    pack_handover,
     pack_retention,
     pack_skipped,
     pack_state,
@@ -187,7 +187,7 @@ async def test_a_custom_snapshot_waits_for_a_checksum_only_if_it_is_reproducible
     assert await ends(publishing) != is_reproducible
 
 
-@pytest.mark.parametrize("other_node", ["skips", "leaves", "awaits a handover", "stays silent"])
+@pytest.mark.parametrize("other_node", ["skips", "leaves", "awaits it", "stays silent"])
 async def test_the_first_node_uploads_alone_if_no_second_checksum_can_come(cluster, other_node):
     cluster.join("b")
     mark = await cluster.mark()
@@ -198,8 +198,8 @@ async def test_the_first_node_uploads_alone_if_no_second_checksum_can_come(clust
         await cluster.tell(pack_skipped("b", [mark.index]))
     elif other_node == "leaves":
         cluster.leave("b")
-    elif other_node == "awaits a handover":
-        await cluster.tell(pack_handover("b", mark.index, is_offer=False))
+    elif other_node == "awaits it":
+        await cluster.tell(pack_awaits("b", mark.index))
     else:
         assert not await ends(publishing, 4)
 
@@ -207,11 +207,11 @@ async def test_the_first_node_uploads_alone_if_no_second_checksum_can_come(clust
     assert await cluster.published() == [mark.index]
 
 
-async def test_a_node_whose_handover_is_over_is_waited_for_again(cluster):
+async def test_a_node_that_has_got_its_awaited_snapshot_is_waited_for_again(cluster):
     cluster.join("b")
-    handover = await cluster.mark()
-    await cluster.tell(pack_handover("b", handover.index, is_offer=False))
-    await cluster.publish(handover)
+    awaited = await cluster.mark()
+    await cluster.tell(pack_awaits("b", awaited.index))
+    await cluster.publish(awaited)
     await cluster.log.purge(0)
 
     publishing = begin_publishing(cluster, await cluster.mark())

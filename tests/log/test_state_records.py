@@ -2,14 +2,15 @@
 
 import pytest
 
+from dengine_sm._base.codec import encode
 from dengine_sm._base.system.clock import LogClock, ManualClock
 from dengine_sm.log._records import (
     Activity,
     Duty,
     Position,
     RecordDecoder,
+    pack_awaits,
     pack_duty,
-    pack_handover,
     pack_state,
 )
 from dengine_sm.log.store import Record
@@ -46,17 +47,10 @@ def test_only_a_changed_duty_moves_a_host_to_the_end(decoder):
     assert [*decoder.duties] == ["b", "a"]
 
 
-def test_a_node_that_awaits_a_snapshot_has_not_offered_its_state(decoder):
-    read_states(
-        decoder,
-        pack_handover("a", MARK_INDEX, is_offer=False),
-        pack_handover("c", MARK_INDEX, is_offer=True),
-        pack_handover("b", MARK_INDEX, is_offer=True),
-    )
+def test_an_offer_of_release_0_16_says_that_its_node_awaits_the_snapshot(decoder):
+    read_states(decoder, pack_awaits("a", MARK_INDEX), encode(["b", "offers", MARK_INDEX]))
 
-    mark = decoder.marks[MARK_INDEX]
-    assert mark.awaited_by == {"a", "b", "c"}
-    assert mark.offered_by == ["c", "b"]
+    assert decoder.marks[MARK_INDEX].awaited_by == {"a", "b"}
 
 
 @pytest.mark.parametrize("checksum", [bytes(32), bytes(32) + b"shop/1"], ids=["plain", "format"])

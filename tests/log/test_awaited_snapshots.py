@@ -8,9 +8,9 @@ from dengine_sm.log._outage import REJOIN_S
 from dengine_sm.log._records import (
     Activity,
     Duty,
+    pack_awaits,
     pack_duty,
     pack_extra,
-    pack_handover,
     pack_skipped,
     pack_state,
 )
@@ -34,68 +34,57 @@ async def suffer_an_outage(cluster):
     await until_async(cluster.log.reached_for_s, interval_s=MOMENT_S)
 
 
-# At a version entry
+async def add_host(cluster, name, activity=Activity.SERVES):
+    cluster.join(name)
+    await cluster.tell(pack_duty(name, Duty("custom/1", activity)))
 
 
-def begin_waiting(cluster, mark, *, has_replayed=False):
-    return cluster.begin(cluster.log.wait_for_handover(mark.index, has_replayed=has_replayed))
+def own_waiting(cluster, mark):
+    return "state", pack_awaits(cluster.log.node_name, mark.index)
 
 
-def own_handover(cluster, mark, *, is_offer):
-    return "state", pack_handover(cluster.log.node_name, mark.index, is_offer=is_offer)
+# The old code's last state, at a strict version entry
 
 
-async def test_a_published_snapshot_after_the_version_entry_needs_no_handover(cluster):
-    mark = await cluster.mark()
-    later = await cluster.mark()
-    await cluster.publish(later)
-
-    assert await ends(begin_waiting(cluster, mark))
-
-    assert cluster.records_after(later) == []
+def begin_waiting(cluster, mark):
+    return cluster.begin(cluster.log.snapshot_exchange().wait_for_old_state(mark.index))
 
 
-async def test_the_published_last_state_is_converted_without_waiting_for_old_nodes(cluster):
+@pytest.mark.parametrize("is_later", [False, True])
+async def test_a_snapshot_at_or_after_the_version_entry_needs_no_wait(cluster, is_later):
     cluster.join("old")
     mark = await cluster.mark()
-    await cluster.publish(mark)
-
-    assert await ends(begin_waiting(cluster, mark, has_replayed=True))
-
-    assert cluster.records_after(mark) == [own_handover(cluster, mark, is_offer=True)]
-
-
-async def test_the_first_node_to_offer_its_state_goes_on(cluster):
-    cluster.join("b")
-    await cluster.publish(await cluster.mark())
-    mark = await cluster.mark()
+    published = await cluster.mark() if is_later else mark
+    await cluster.publish(published)
 
     assert await ends(begin_waiting(cluster, mark))
 
-    assert cluster.records_after(mark) == [own_handover(cluster, mark, is_offer=True)]
+    assert cluster.records_after(published) == []
 
 
-@pytest.mark.parametrize("first_node", ["publishes", "leaves"])
-async def test_a_node_waits_for_the_one_that_has_offered_first(cluster, first_node):
-    cluster.join("b")
+@pytest.mark.parametrize("last_node", ["publishes", "waits too", "leaves"])
+async def test_a_node_waits_while_another_one_may_publish(cluster, last_node):
+    cluster.join("b", "c")
+    await cluster.publish(await cluster.mark())
     mark = await cluster.mark()
-    await cluster.tell(pack_handover("b", mark.index, is_offer=True))
+    await cluster.tell(pack_awaits("b", mark.index))
     waiting = begin_waiting(cluster, mark)
-    await cluster.publish(mark)
     assert not await ends(waiting)
-    assert cluster.records_after(mark)[1:] == [own_handover(cluster, mark, is_offer=True)]
+    assert cluster.records_after(mark)[1:] == [own_waiting(cluster, mark)]
 
-    if first_node == "publishes":
-        await cluster.publish(await cluster.mark())
+    if last_node == "publishes":
+        await cluster.publish(mark)
+    elif last_node == "waits too":
+        await cluster.tell(pack_awaits("c", mark.index))
     else:
-        cluster.leave("b")
+        cluster.leave("c")
 
     assert await ends(waiting)
 
 
 async def test_an_old_host_whose_save_stops_its_heartbeats_is_waited_for_a_while(cluster):
     await add_host(cluster, "old")
-    waiting = begin_waiting(cluster, await cluster.mark(), has_replayed=True)
+    waiting = begin_waiting(cluster, await cluster.mark())
     assert not await ends(waiting)
 
     cluster.leave("old")
@@ -104,58 +93,31 @@ async def test_an_old_host_whose_save_stops_its_heartbeats_is_waited_for_a_while
     assert await ends(waiting, 1)
 
 
-@pytest.mark.parametrize("last_node", ["waits too", "leaves"])
-async def test_a_replayed_state_is_offered_only_when_all_other_nodes_wait(cluster, last_node):
-    cluster.join("b", "c")
-    mark = await cluster.mark()
-    await cluster.tell(pack_handover("b", mark.index, is_offer=False))
-    waiting = begin_waiting(cluster, mark, has_replayed=True)
-    assert not await ends(waiting)
-    assert cluster.records_after(mark)[1:] == [own_handover(cluster, mark, is_offer=False)]
-
-    if last_node == "waits too":
-        await cluster.tell(pack_handover("c", mark.index, is_offer=False))
-    else:
-        cluster.leave("c")
-
-    assert await ends(waiting)
-    assert cluster.records_after(mark)[-1] == own_handover(cluster, mark, is_offer=True)
+async def test_a_single_node_goes_on_at_once(cluster):
+    assert await ends(begin_waiting(cluster, await cluster.mark()))
 
 
-async def test_a_single_node_offers_its_replayed_state_at_once(cluster):
-    mark = await cluster.mark()
-
-    assert await ends(begin_waiting(cluster, mark, has_replayed=True))
-
-    assert cluster.records_after(mark) == [own_handover(cluster, mark, is_offer=True)]
-
-
-async def test_after_an_outage_a_replayed_state_waits_until_the_others_can_be_back(cluster):
+async def test_after_an_outage_a_node_waits_until_the_old_ones_can_be_back(cluster):
     mark = await cluster.mark()
     await suffer_an_outage(cluster)
 
-    waiting = begin_waiting(cluster, mark, has_replayed=True)
+    waiting = begin_waiting(cluster, mark)
 
     assert not await ends(waiting, REJOIN_S - 1)
     assert await ends(waiting, 2)
 
 
-async def test_a_long_wait_for_a_handover_names_the_nodes_that_may_publish(cluster, caplog):
+async def test_a_long_wait_names_the_nodes_that_may_publish(cluster, caplog):
     cluster.join("old", "upgraded")
     mark = await cluster.mark()
-    await cluster.tell(pack_handover("upgraded", mark.index, is_offer=False))
+    await cluster.tell(pack_awaits("upgraded", mark.index))
 
-    assert not await ends(begin_waiting(cluster, mark, has_replayed=True), 11)
+    assert not await ends(begin_waiting(cluster, mark), 11)
 
     assert "for 'old' to publish the last state" in caplog.text
 
 
-# Before a version entry
-
-
-async def add_host(cluster, name, activity=Activity.SERVES):
-    cluster.join(name)
-    await cluster.tell(pack_duty(name, Duty("custom/1", activity)))
+# The snapshot that a backup requests before the switch
 
 
 async def begin_asking(cluster):
@@ -179,7 +141,7 @@ async def test_a_request_is_an_extra_mark_at_which_the_node_only_waits(cluster):
     extra, (kind, _), awaits = cluster.records_after(before)
     assert extra == ("state", pack_extra(cluster.log.node_name))
     assert kind == "mark"
-    assert awaits == own_handover(cluster, before, is_offer=False)
+    assert awaits == own_waiting(cluster, before)
 
 
 async def test_a_request_ends_with_a_snapshot_after_its_index(cluster):
@@ -276,7 +238,7 @@ async def test_after_three_seconds_a_request_waits_only_for_hosts_that_can_save(
     if member in ("a host", "an upgraded host"):
         await add_host(cluster, "b")
     if member == "an upgraded host":
-        await cluster.tell(pack_handover("b", cluster.index, is_offer=False))
+        await cluster.tell(pack_awaits("b", cluster.index))
     if member == "an old host":
         await cluster.tell(pack_state("b", cluster.index, b""))
 
