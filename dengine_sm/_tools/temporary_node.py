@@ -28,6 +28,7 @@ import attrs
 from dengine_sm._base.format_names import MachineKind, data_name_in, kind_of
 from dengine_sm._base.text.password_masking import HIDDEN, masked
 from dengine_sm._tools.missing_options import source_for_tool
+from dengine_sm._tools.missing_rules import advise_old_code
 from dengine_sm._tools.recover import scratch_for
 from dengine_sm.config import BackupSection, HistorySection, NodeConfig
 from dengine_sm.errors import DEngineError
@@ -36,10 +37,15 @@ from dengine_sm.node._backup.ownership import read_note
 from dengine_sm.node._internal import build_as, core_of
 from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._start.downtime import count_downtime
+from dengine_sm.node._versions.refusals import MissingRulesError
 from dengine_sm.plugins._loader.source import MachineSource
 
 TEMPORARY_NAME = "visitor"
 """The name of a temporary node's directory, which also becomes a part of the node's name."""
+_ON_A_COPY = (
+    "This command replays a copy of the data, which may lack the stored state, so a start of the "
+    "old code does not always help it."
+)
 
 
 def machine_for(format: str) -> Any:
@@ -82,6 +88,8 @@ async def temporary_node(
             async with _build(config, source, original) as node:
                 yield node
         except DEngineError as exc:
+            if filled is not None and isinstance(exc, MissingRulesError):
+                advise_old_code(exc, _ON_A_COPY)
             if original is not None:
                 exc.args = (str(exc).replace(str(section.data_dir), str(original)),)
             raise

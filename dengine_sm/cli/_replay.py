@@ -10,6 +10,7 @@ from dengine_sm._tools.replay import Replayed, replay_answers
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Target
+from dengine_sm.config import with_switches
 from dengine_sm.errors import ConfigError
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.plugins._loader.source import MachineSource
@@ -25,8 +26,9 @@ def verify_replay(
 ) -> None:
     """Replay the target's log with the code in `source`, and print how the answers compare.
 
-    Exit with an error code if an answer differs, if the replay fails, or if nothing was compared.
-    Comparing only rejections counts as nothing, unless every replayed command was compared.
+    Exit with an error code if an answer differs, if the replay fails, if a start would be refused
+    for lack of the old rules, or if nothing was compared. Comparing only rejections counts as
+    nothing, unless every replayed command was compared.
     """
     data = target.data()
     if data.kind not in (Kind.DIRECTORY, Kind.LOG, Kind.BACKUP):
@@ -39,14 +41,16 @@ def verify_replay(
 
     data.require_data()
 
+    config = with_switches(target.config())
+    where = config if data.kind is Kind.LOG else data
+    accepted_until = config.node.accept_replay_until
     with progress_bar("replaying") as advance:
-        where = target.config() if data.kind is Kind.LOG else data
-        outcome = replay_answers(where, source, since, advance, branch)
+        outcome = replay_answers(where, source, since, advance, branch, accepted_until)
 
     code = _exit_codes.OK
     problem = ""
     difference = outcome.difference
-    if difference or outcome.failure:
+    if difference or outcome.failure or outcome.refusal:
         code = _exit_codes.NEGATIVE
         problem = "\n".join(filter(None, _failures(outcome)))
     elif not outcome.compared or (
@@ -91,8 +95,9 @@ def verify_replay(
 
 
 def _failures(found: Replayed) -> list[str]:
+    refusal = found.refusal and f"a start of this code would be refused: {found.refusal}"
     if (diff := found.difference) is None:
-        return [found.failure]
+        return [found.failure, refusal]
 
     host = f"the host {printable(readable(diff.node))}" if diff.node else "the service"
     skip = f"--since {found.next_snapshot}"
@@ -102,8 +107,14 @@ def _failures(found: Replayed) -> list[str]:
     if found.earlier_version:
         host += f" with {found.earlier_version!r}"
         advice = (
-            "If you have changed that rule on purpose, this code cannot replay the command: let "
-            "the earlier version stop cleanly, or keep its rule by the entry's format."
+            "If you have changed that rule on purpose, that is to be expected: this code does not "
+            "list that version in same_commands_as, so it starts only after a clean stop of all "
+            "old hosts."
+        )
+    if found.claims_earlier_rules:
+        advice = (
+            "This code lists that version in same_commands_as, so it has to keep the old rule "
+            "while the entry's format names that version."
         )
 
     return [
@@ -112,6 +123,7 @@ def _failures(found: Replayed) -> list[str]:
         "Otherwise apply is not deterministic, or "
         f"this is an earlier incident, which you can skip: add {skip}",
         found.failure,
+        refusal,
     ]
 
 

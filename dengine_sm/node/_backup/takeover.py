@@ -46,6 +46,9 @@ from dengine_sm.node._backup.targets import open_target
 from dengine_sm.node._backup.writer import BranchWriter, Source, survey
 from dengine_sm.snapshots import SnapshotStore
 
+Rehearsal = Callable[[Path], None]
+"""Is given a copy of the restored directory, and raises if a node fails to start on that copy."""
+
 _LOOKS = 50
 """How many times a successor polls, while it waits for the previous writer to hand the backup over.
 """
@@ -184,21 +187,15 @@ class Takeover:
         create_log(directory / "log", start, times, self._backup.blocks(start))
         return directory
 
-    def run(
-        self,
-        data_dir: Path,
-        accept: Callable[[str], None],
-        rehearse: Callable[[Path], None] | None = None,
-    ) -> None:
+    def run(self, data_dir: Path, accept: Callable[[str], Rehearsal | None]) -> None:
         """Restore the backup into a data directory, and make that directory the backup's writer.
 
         Args:
             data_dir: an empty directory that the caller has locked, and empties again after an
                 error.
             accept: is given the state machine's format at the restored log's first entry, and
-                raises if the node cannot start on that format.
-            rehearse: is given a copy of the restored directory, and raises if a node fails to start
-                on that copy.
+                raises if the node cannot start on that format. It returns the rehearsal of the
+                start, if one is needed.
 
         Raises:
             ExpiredError: the backup has changed so that the restore has to begin again.
@@ -215,8 +212,8 @@ class Takeover:
         def blocks() -> Iterator[EntryBlock]:
             nonlocal fence
             yield from self._blocks()
-            accept(self._first_format or stored)
-            if rehearse:
+            rehearse = accept(self._first_format or stored)
+            if rehearse is not None:
                 rehearse(self.copy(data_dir, start, start_times))
             yield from self._news()  # the old instance keeps serving meanwhile
             fence = self._backup.numbers[-1] + 1
@@ -307,8 +304,8 @@ class Takeover:
 
         if start.index < self._last.index:
             logger.warning(
-                "%s: the entries %d to %d are replayed, because %s. If this code has other rules, "
-                "the state can differ from what was acknowledged",
+                "%s: the entries %d to %d are replayed, because %s. If this code has changed a "
+                "rule without a new version, the state can differ from what was acknowledged",
                 *(self._target.name, start.index + 1, self._last.index, cause),
             )
 
