@@ -1,4 +1,4 @@
-"""Keepers and applications of 0.15.0 run beside those of this tree, while all hosts write."""
+"""Keepers and applications of 0.16.0 run beside those of this tree, while all hosts write."""
 
 import asyncio
 import re
@@ -162,7 +162,7 @@ def until_counts_are_exchanged(peers):
 def test_no_write_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
     old = unpacked(tmp_path, LAST_RELEASE)
     new = Release()
-    versions = {old: "0.15.0", new: dengine_sm.__version__}
+    versions = {old: "0.16.0", new: dengine_sm.__version__}
 
     with local_peers(tmp_path / "peers") as peers, Programs(tmp_path, peers.url()) as programs:
         rollout = Rollout(peers, programs)

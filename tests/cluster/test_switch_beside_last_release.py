@@ -1,7 +1,7 @@
-"""A version in `same_commands_as`, with processes and data of 0.15.0."""
+"""A version in `same_commands_as`, beside processes of the last release, and on data of 0.15.0."""
 
 import pytest
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import LAST_RELEASE, RELEASE_0_15, unpacked
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
@@ -55,6 +55,11 @@ def released(tmp_path):
 
 
 @pytest.fixture
+def of_0_15(tmp_path):
+    return unpacked(tmp_path, RELEASE_0_15).python
+
+
+@pytest.fixture
 def serve(programs):  # noqa: F811
     def serve(name, source, **arguments):
         program = programs.start(name, source, **arguments)
@@ -85,11 +90,11 @@ def test_an_old_host_undoes_a_canary_and_then_lets_it_switch(serve, released):
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
 @pytest.mark.parametrize("members", ["", UNSAVING], ids=["with a snapshot", "without"])
-def test_a_directory_that_was_upgraded_without_an_entry_keeps_its_state(serve, released, members):
-    old = serve("a", FIRST, python=released)
+def test_a_directory_that_was_upgraded_without_an_entry_keeps_its_state(serve, of_0_15, members):
+    old = serve("a", FIRST, python=of_0_15)
     old(PAY)
     old.stop()
-    upgraded = serve("a", SECOND + members, python=released)
+    upgraded = serve("a", SECOND + members, python=of_0_15)
     assert upgraded(PAY) == "12"
     upgraded.kill()
 
@@ -97,16 +102,17 @@ def test_a_directory_that_was_upgraded_without_an_entry_keeps_its_state(serve, r
 
 
 @pytest.mark.parametrize("programs", ["postgres"], indirect=True)
-def test_a_shared_log_that_was_upgraded_without_an_entry_keeps_its_state(serve, released):
-    old = serve("a", FIRST, python=released)
-    upgraded = serve("b", ALIKE, python=released)
+def test_a_shared_log_that_was_upgraded_without_an_entry_keeps_its_state(serve, of_0_15):
+    old = serve("a", FIRST, python=of_0_15)
+    upgraded = serve("b", ALIKE, python=of_0_15)
     old(PAY)
     old.stop()  # its snapshot of the first version is now the newest
     upgraded(PAY)
+    upgraded.kill()
 
     new = serve("a", ALIKE)
     assert new(PAY) == "111"
-    new.stop()  # it switches, because the other host has its version
+    assert new("db.switch_version()") == "fees/2"
+    new.stop()
 
-    assert upgraded(PAY) == "1111"
-    assert serve("a", ALIKE)(PAY) == "11111"
+    assert serve("b", ALIKE)(PAY) == "1111"

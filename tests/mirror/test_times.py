@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 from mirror.destinations import Destination
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import RELEASE_0_15, unpacked
 from support.cli import cli
 from support.migrations import served, shop
 
@@ -75,7 +75,7 @@ def test_a_time_compares_with_those_of_sqlite(lite, data, command):
 
 @pytest.mark.slow
 def test_a_copy_of_0_15_is_copied_again_and_names_the_objects_on_times(data, tmp_path, caplog):
-    release = unpacked(tmp_path, LAST_RELEASE)
+    release = unpacked(tmp_path, RELEASE_0_15)
     served(shop(FIELDS, HEAD), data, FILL)
     with closing(Destination(tmp_path / "copy.sqlite")) as copy:
         earlier = release.run("-m", "dengine_sm.cli", *copy.words, "--target", data, "--once")

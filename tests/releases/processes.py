@@ -25,9 +25,10 @@ from dengine_sm.config import NodeConfig, config_to_toml
 
 SECOND_PREVIEW = "6286cdb"
 RELEASE_0_14 = "63ffb0d"
-"""This release only writes data for tests of stored formats, and runs beside no other."""
-LAST_RELEASE = "8cc1c82"
-"""0.15.0, whose processes the tests of mixed releases run beside those of this tree."""
+RELEASE_0_15 = "8cc1c82"
+"""These releases only write data for tests of stored formats, and run beside no other."""
+LAST_RELEASE = "609a16b"
+"""0.16.0, whose processes the tests of mixed releases run beside those of this tree."""
 _ROOT = Path(__file__).parents[2]
 _DATA = Path(__file__).with_name("data")
 _PATIENCE_S = 120

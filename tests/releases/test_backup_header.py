@@ -1,4 +1,4 @@
-"""0.15.0 restores the backups whose header has the elapsed time and the retention."""
+"""The last release restores the backups whose header has the elapsed time and the retention."""
 
 from pathlib import Path
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from conformance.plugins.stores import Unsynced
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import RELEASE_0_15, unpacked
 from support.wallets import node_of, rows, wallet
 
 from dengine_sm.log.shared import SharedLog
@@ -48,7 +48,7 @@ asyncio.run(main())
 async def test_the_commands_after_an_old_hosts_snapshot_replay_as_they_ran(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     tests = Path(__file__).parents[1]
-    finished = unpacked(tmp_path, LAST_RELEASE).run("-c", UPGRADES_AND_DIES, tests)
+    finished = unpacked(tmp_path, RELEASE_0_15).run("-c", UPGRADES_AND_DIES, tests)
     assert finished.returncode == 0, finished.stderr
     machine = wallet(2, has_reproducible_snapshots=False, same_commands_as=["wallet/1"])
     log = SharedLog(tmp_path / "fresh/log", Unsynced(Path("log.db")))

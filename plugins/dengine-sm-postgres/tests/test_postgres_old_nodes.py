@@ -53,7 +53,7 @@ def running(release, database, directory):
 def old(database, tmp_path):
     release = Release.from_history(tmp_path / "release", LAST_RELEASE)
     with running(release, database, tmp_path) as process:
-        assert process.ask("version") == "0.15.0", "it has imported this tree"
+        assert process.ask("version") == "0.16.0", "it has imported this tree"
         yield process
 
 

@@ -28,6 +28,8 @@ from dengine_sm.server import NodeServer
 
 HERE = {"where": "./data"}
 """The URL or directory that has the data of this process's case."""
+NOT_UPGRADED = "simple-unupgraded-killed", "disk-upgrading"
+"""The logs of these cases end with commands of version 1, whose rules version 2 lacks."""
 
 
 @contextlib.contextmanager
@@ -127,6 +129,9 @@ async def require_past(case, source, notes):
         else:
             folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
             await cli("restore", source, "--until", note["at"], "--target", folder)
+            if number and case in NOT_UPGRADED:
+                async with connect_async(class_of(case, 1), folder).serve():
+                    pass
             async with connect_async(class_of(case, 2 if number else 1), folder).serve() as past:
                 seen = json.loads(await past.query(b"*"))
         assert seen == note["answer"], f"another state at position {note['at']} of {source}"
@@ -149,6 +154,9 @@ async def reopened(case, goes_on):
         await require_header(case)
     if case in ("simple-stopped", "simple-killed", "disk-stopped"):
         await require_refused(UpgradeRequiredError, node_of(case, 1), "version 1 starts")
+    if case in NOT_UPGRADED:
+        async with node_of(case, 1):
+            pass
     async with node_of(case) as node:
         yield node
         last = await note_of(case, node)

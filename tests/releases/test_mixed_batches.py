@@ -1,4 +1,4 @@
-"""One `execute_many` fails over between servers of this tree and of 0.15.0."""
+"""One `execute_many` fails over between servers of this tree and of the last release."""
 
 import sys
 

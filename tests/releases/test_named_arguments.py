@@ -1,7 +1,7 @@
-"""Release 0.15.0 neither sends nor reads the names of a call's arguments."""
+"""Calls with named arguments, beside the last release and after 0.15.0, which stored no names."""
 
 import pytest
-from releases.processes import LAST_RELEASE, unpacked
+from releases.processes import LAST_RELEASE, RELEASE_0_15, unpacked
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
 from support.variants import usually
@@ -81,7 +81,7 @@ def test_no_call_is_refused_whichever_release_runs_the_node(programs, first, tmp
 
 @pytest.mark.parametrize("programs", ["directory"], indirect=True)
 def test_a_key_of_0_15_finds_its_result_after_the_parameters_were_reordered(programs, tmp_path):  # noqa: F811
-    old = serving(programs.start("service", SAME, python=unpacked(tmp_path, LAST_RELEASE).python))
+    old = serving(programs.start("service", SAME, python=unpacked(tmp_path, RELEASE_0_15).python))
     assert old("transfer(db, 'key')") == receipt(1)
     old.stop()
 
