@@ -1,6 +1,8 @@
 """Hosts of a custom state machine are upgraded while they write."""
 
+import os
 import random
+import subprocess
 import sys
 from collections import Counter
 from functools import partial
@@ -8,10 +10,11 @@ from functools import partial
 import pytest
 from releases.processes import LAST_RELEASE, Release
 from support.effort import EFFORT
+from support.peers import CLI
 from support.polling import until
 from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 from support.programs import programs  # noqa: F401 - a fixture
-from support.variants import usually
+from support.variants import combinations, usually
 
 pytestmark = pytest.mark.slow
 
@@ -148,6 +151,9 @@ class Host:
         until(lambda: count() >= before + more, interval_s=0.05)
         return self
 
+    def rows(self):
+        return self.program("json.loads(db.query(b''))")
+
     def stop(self):
         self.program("end()")
         self.program.stop()
@@ -162,7 +168,7 @@ def final_rows(programs, hosts):  # noqa: F811
     """Check that the hosts agree with each other and with the callers; return their state."""
     for host in hosts:
         host.wait_for().program("end()")
-    rows, *others = [host.program("json.loads(db.query(b''))") for host in hosts]
+    rows, *others = [host.rows() for host in hosts]
     counts = Counter(name for _, name, _ in rows)
     assert others == [rows] * len(others)
     assert all("\ndengine_sm_diverged 0" in host.program("db.metrics()") for host in hosts)
@@ -200,7 +206,7 @@ def test_no_call_fails_in_a_rolling_upgrade_of_the_library_and_its_rollback(prog
 @pytest.mark.parametrize("kind", usually(["four methods", "twenty methods"], "twenty methods"))
 @pytest.mark.parametrize("seed", range(EFFORT))
 @pytest.mark.parametrize("programs", usually(LOGS, "peers"), indirect=True)
-def test_an_upgrade_under_kills(programs, released, seed, kind):  # noqa: F811
+def test_an_upgrade_without_the_old_rules_under_kills(programs, released, seed, kind):  # noqa: F811
     rng = random.Random(f"{programs.location.partition(':')[0]} {seed}")
     pythons = dict(zip("abc", rng.sample([released, *[[sys.executable]] * 2], 3), strict=True))
     busy_host = partial(Host, programs, pause_s=SHORT_PAUSE_S)
@@ -208,16 +214,20 @@ def test_an_upgrade_under_kills(programs, released, seed, kind):  # noqa: F811
     for host in old.values():
         host.wait_for()
 
-    new, doomed = [], rng.choice("ab")
-    for name, host in old.items():
-        (host.program.kill if name == "a" or rng.random() < 0.5 else host.stop)()
-        if name == doomed:  # before, during or after its change of the version
-            victim = busy_host(name, app(2, kind), "app/2")
-            victim.program(f"time.sleep({rng.uniform(0, 2)})")
-            victim.program.kill()
-        new.append(busy_host(name, app(2, kind), "app/2").wait_for())
-        if name == "a":
-            old["c"].wait_for("UpgradeRequiredError", 1)
+    old["a"].program.kill()
+    refused = programs.start("a", app(2, kind))
+    assert "It would stop these hosts" in refused("db.serve()")
+    refused.stop()
+
+    old["b"].wait_for()
+    (old["b"].program.kill if rng.random() < 0.5 else old["b"].stop)()
+    old["c"].wait_for().stop()
+
+    # This host is killed before, during or after its change of the version.
+    victim = busy_host(rng.choice("abc"), app(2, kind), "app/2")
+    victim.program(f"time.sleep({rng.uniform(0, 2)})")
+    victim.program.kill()
+    new = [busy_host(name, app(2, kind), "app/2") for name in "abc"]
 
     rows = final_rows(programs, new)
     assert {(sent, run) for sent, _, run in rows} == {("app/1", "app/1"), ("app/2", "app/2")}
@@ -240,7 +250,6 @@ def test_a_new_worker_refuses_the_old_ones_of_both_releases(programs, released, 
 @pytest.mark.parametrize("kind", usually(["four methods", "twenty methods"], "twenty methods"))
 @pytest.mark.parametrize("programs", ["directory", "postgres"], indirect=True)
 def test_the_last_release_serves_beside_this_one_after_an_upgrade(programs, released, kind):  # noqa: F811
-    """The last release would have written a lenient entry, but follows the one in the log."""
     Host(programs, "a", app(1, kind), "app/1", released).wait_for().stop()
     current = Host(programs, "b", app(2, kind), "app/2").wait_for()
     earlier = Host(programs, "a", app(2, kind), "app/2", released).wait_for()
@@ -262,10 +271,58 @@ def test_no_call_fails_in_an_upgrade_that_keeps_the_old_rules(programs):  # noqa
     first, second = app(1, verbs=[b"add"]), app(2, verbs=[b"add"], same=["app/1"])
     hosts = {name: Host(programs, name, first, "add").wait_for() for name in "ab"}
 
-    for name in "aba":  # on a shared log, the last stop switches without the grace
+    for name in "aba":
         hosts[name].wait_for().stop()
         hosts[name] = Host(programs, name, second, "add").wait_for()
+    assert hosts["b"].program("db.switch_version()") == "app/2"
 
     formats = [format for *_, format in final_rows(programs, hosts.values())]
     assert (formats, {*formats}) == (sorted(formats), {"app/1", "app/2"})
+    assert {*outcomes(programs).values()} == {"done"}
+
+
+def switch(programs, name):  # noqa: F811
+    """Run `dengine-sm switch` on a host."""
+    variables = {"DENGINE_SM_CACHE_DIR": str(programs.directory / f"cache-{name}")}
+    command = [*CLI, "switch", "app/2", "--target", programs.location]
+    return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True)
+
+
+def have_one_past(hosts):
+    """Tell whether the hosts agree on the commands that all of them have applied."""
+    rows_of_each = [host.rows() for host in hosts]
+    length = min(map(len, rows_of_each))
+    return all(rows[:length] == rows_of_each[0][:length] for rows in rows_of_each)
+
+
+@pytest.mark.parametrize(
+    ("programs", "old_library"),
+    combinations(LOGS, ["this", "last"], usual=[("peers", "this"), ("postgres", "last")]),
+    indirect=["programs"],
+)
+def test_the_hosts_of_a_careless_release_end_with_one_state(programs, released, old_library):  # noqa: F811
+    """The new code does not test `entry.format`, and no answer shows that."""
+    python = released if old_library == "last" else [sys.executable]
+    careless = app(2, verbs=[b"add"], same=["app/1"], stamp='"app/2"')
+    hosts = {name: Host(programs, name, app(1, verbs=[b"add"]), "add", python) for name in "abc"}
+
+    def upgrade(name):
+        hosts[name].wait_for().stop()
+        hosts[name] = Host(programs, name, careless, "add").wait_for()
+
+    upgrade("a")
+    upgrade("b")
+    too_early = switch(programs, "a")
+    assert too_early.returncode == 5, too_early.stderr
+    assert "would stop these hosts" in too_early.stderr
+
+    old_rows = hosts["c"].rows()
+    upgrade("c")
+    assert not have_one_past(hosts.values())
+
+    switched = switch(programs, "a")
+    assert (switched.returncode, switched.stdout) == (0, "app/2\n"), switched.stderr
+    until(lambda: have_one_past(hosts.values()), "the common state", interval_s=0.2)
+
+    assert final_rows(programs, hosts.values())[: len(old_rows)] == old_rows
     assert {*outcomes(programs).values()} == {"done"}
