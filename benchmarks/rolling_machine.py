@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 import time
+import uuid
 from pathlib import Path
 
 from dengine_sm import SimpleStateMachine
@@ -32,6 +33,7 @@ class Fees(SimpleStateMachine):
         self.payments = 0
         self.fees = 0
         self.rows: dict[str, str] = {}
+        self.ledger_id = ""
 
     def fee(self) -> int:
         return OLD_FEE
@@ -53,18 +55,18 @@ class Fees(SimpleStateMachine):
             self.rows[str(number)] = digest.hexdigest(_ROW_DIGITS // 2)
 
     def query(self, query: bytes) -> bytes:
-        return b"%d %d" % (self.payments, self.fees)
+        return f"{self.payments} {self.fees} {len(self.rows)} {self.ledger_id}".encode()
 
     def save(self, path: Path) -> None:
         began_s = time.monotonic()
-        path.write_text(json.dumps([self.payments, self.fees, self.rows]))
+        path.write_text(json.dumps([self.payments, self.fees, self.rows, self.ledger_id]))
         ended_s = time.monotonic()
 
         with Path(os.environ[SAVES_VARIABLE]).open("a") as saves:
             print(began_s, ended_s, file=saves)
 
     def load(self, path: Path) -> None:
-        self.payments, self.fees, self.rows = json.loads(path.read_text())
+        self.payments, self.fees, self.rows, self.ledger_id = json.loads(path.read_text())
 
 
 class RaisedFees(Fees):
@@ -76,6 +78,11 @@ class RaisedFees(Fees):
 
     def fee(self) -> int:
         return OLD_FEE if self.entry.format == Fees.snapshot_format else NEW_FEE
+
+    def load(self, path: Path) -> None:
+        """Draw the id that an old snapshot lacks, so that hosts differ until they have adopted."""
+        super().load(path)
+        self.ledger_id = self.ledger_id or uuid.uuid4().hex
 
 
 class ForkableFees(Fees):
