@@ -15,6 +15,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "cluster": ("_cluster", "Try a cluster on this host, or seed one with data."),
         "status": ("_status", "Describe a node, or the data of a stopped one."),
         "dashboard": ("_dashboard", "Serve the status page."),
+        "switch": ("_switch", "Switch a custom state machine's log to a new version."),
         "user": ("_user", "Manage users, their roles and their tokens."),
     },
     "Applications": {

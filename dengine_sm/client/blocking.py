@@ -211,6 +211,7 @@ class BlockingClient(_Blocking[Client]):
     call = _blocking(Client.call)
     status = _blocking(Client.status)
     take_snapshot = _blocking(Client.take_snapshot)
+    switch_version = _blocking(Client.switch_version)
     defragment = _blocking(Client.defragment)
     scan_pages = _iterating(Client.scan_pages)
     backup = _iterating(Client.backup)

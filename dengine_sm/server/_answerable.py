@@ -24,6 +24,7 @@ class _Ability(Enum):
     QUERIES = auto()
     WATCHED_QUERIES = auto()
     SESSIONS = auto()
+    VERSIONS = auto()
     OPERATIONS = auto()
 
 
@@ -49,6 +50,7 @@ _OF_METHODS: dict[str, dict[str, _Ability | None]] = {
         "Scan": _Ability.SCAN,
         "Query": _Ability.QUERIES,
         "WatchQuery": _Ability.WATCHED_QUERIES,
+        "SwitchVersion": _Ability.VERSIONS,
         **dict.fromkeys(["ApplyInSession", "ApplyInSessions", "OpenSessions"], _Ability.SESSIONS),
         **dict.fromkeys(["CallMachine", "ListJobs", "ChangeJobs"], _Ability.OPERATIONS),
     },
@@ -93,6 +95,7 @@ def _abilities_of(node: Node) -> set[_Ability]:
         _Ability.QUERIES: is_offered(can.handle_query),
         _Ability.WATCHED_QUERIES: is_offered(can.handle_query) or can.operations is not None,
         _Ability.SESSIONS: core.manager.custom is not None,
+        _Ability.VERSIONS: core.manager.custom is not None,
         _Ability.OPERATIONS: can.operations is not None,
     }
     return {ability for ability, is_there in has.items() if is_there}

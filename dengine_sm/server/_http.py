@@ -20,6 +20,7 @@ from dengine_sm.errors import (
 )
 from dengine_sm.log.store import RecordTooLargeError
 from dengine_sm.node._replaced import ReplacedError
+from dengine_sm.node._versions.switch_refusal import NotDeployedError
 from dengine_sm.server._key_value.errors import brief_text
 from dengine_sm.server._key_value.quota import Space, is_disk_full
 
@@ -143,6 +144,8 @@ def http_error(error: Exception) -> HttpError:
             return HttpError(507, "NoSpace", error)
         case CommitLogError(is_lasting=True) if not isinstance(error, ReplacedError):
             return HttpError(500, "LogRefused", error)
+        case NotDeployedError():
+            return HttpError(500, "NotDeployed", error)
         case NotRunningError() | CommitLogError():
             return HttpError(503, "Unavailable", error)
         case ProposalOutcomeUnknown():

@@ -28,7 +28,7 @@ WAITING = {
 def host(url, tmp_path):
     @asynccontextmanager
     async def host(name, machine):
-        section = NodeSection(name=name, data_dir=tmp_path / machine.__name__)
+        section = NodeSection(name=name, data_dir=tmp_path / name)
         config = NodeConfig(node=section, log=LogSection(url=url))
         async with (
             NodeBuilder(config).state_machine(machine).build() as node,
@@ -75,6 +75,9 @@ async def test_the_status_and_the_metric_follow_an_upgrade(host, url):
         await until_metric(old, 0.0)
 
     async with host("new", WithReset) as new:
+        await until_metric(new, 1.0)
+        await cli_async("switch", "till/2", "--target", new)
+
         switched = {"log": "till/2", "hosts": {"new": "till/2"}}
         for target in (new, url):
             await until_versions(target, {**switched, "switch_to": None, "held_up_by": []})
@@ -100,5 +103,50 @@ async def test_the_status_page_names_the_old_host(host, tmp_path):
 
     assert "The switch to till/2 is waiting" in page
     assert "These hosts hold it up: &lt;b&gt;old" in page
+    assert "dengine-sm switch" in page
     assert "<td>The log</td><td>till/1</td>" in page
     assert "<td>new</td><td>till/2</td>" in page
+
+
+@pytest.mark.slow
+async def test_the_status_page_has_the_command_for_a_switch_that_nothing_holds_up(host, tmp_path):
+    class Old(Till):
+        snapshot_format = "the till's <b>/1"
+
+    class New(Old):
+        snapshot_format = "the till's <b>/2"
+        readable_formats = same_commands_as = (Old.snapshot_format,)
+
+    async with host("old", Old):
+        pass
+
+    async with host("new", New) as new:
+        versions = {"log": Old.snapshot_format, "hosts": {"new": New.snapshot_format}}
+        await until_versions(new, {**versions, "switch_to": New.snapshot_format, "held_up_by": []})
+        page = await page_in_browser(f"http://{new}/", tmp_path)
+
+    assert f"""dengine-sm switch 'the till'"'"'s &lt;b&gt;/2' --target {new}""" in page
+
+
+@pytest.mark.slow
+async def test_the_status_and_its_page_name_a_host_that_has_yet_to_adopt(host, tmp_path):
+    class Unsaved(WithReset):
+        def save(self, path):
+            if self.total:
+                raise OSError("so that no host publishes the common state")
+            super().save(path)
+
+    async with host("old", Till):
+        pass
+
+    async with host("<b>late", Unsaved) as new:
+        await cli_async("switch", "till/2", "--target", new)
+        hosts = {"<b>late": "till/2"}
+        switched = {"log": "till/2", "hosts": hosts, "switch_to": None, "held_up_by": []}
+        await until_versions(new, {**switched, "yet_to_adopt": ["<b>late"]})
+        table = (await cli_async("status", "--target", new)).stdout
+        page = await page_in_browser(f"http://{new}/", tmp_path)
+
+    assert ["shared_log.versions.yet_to_adopt", "<b>late"] in map(str.split, table.splitlines())
+    assert "Hosts have yet to adopt the common state" in page
+    assert "<td>&lt;b&gt;late</td><td>till/2, has yet to adopt the common state</td>" in page

@@ -9,11 +9,12 @@ from http.client import HTTPConnection
 
 import pytest
 from support.cli import cli_async
-from support.sums import Sum
+from support.sums import Hundreds, Sum
 
 from dengine_sm import ClientError, CommitLogError, Machine, NodeBuilder, NodeConfig, command
 from dengine_sm._rpc import Channel, RpcError, Status
 from dengine_sm._rpc.etcd import pb
+from dengine_sm._tools.temporary_node import temporary_node_in_place
 from dengine_sm.client import Client
 from dengine_sm.config import NodeSection
 from dengine_sm.log._appender import outcome_of
@@ -100,6 +101,23 @@ async def test_a_call_that_shares_the_request_runs_once(serve):
         )
 
         assert (small.value, large.code) == (b"1", "INVALID_ARGUMENT")
+
+
+async def test_a_node_without_the_rules_of_the_log_refuses_commands_for_good(serve):
+    async with serve(Sum) as (old, _):
+        await old.propose(b"add 5")
+
+    async with (
+        temporary_node_in_place(old.config, Hundreds) as node,
+        NodeServer(node) as server,
+        Client(server.address) as client,
+    ):
+        with pytest.raises(ClientError, match="sum/1") as caught:
+            await client.apply([b"add 1"])
+        status, body = await post(server.address, "/command", b"add 1")
+
+    assert (caught.value.is_lasting, caught.value.outcome_known) == (True, True)
+    assert (status, body["error"]) == (500, "NotDeployed")
 
 
 class Notes(Machine):

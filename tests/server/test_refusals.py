@@ -184,6 +184,7 @@ ROUTES = {
     "Metrics MeasureLoad": (ALL, {}),
     "Query": (NONE, {}),
     "ApplyInSession OpenSessions": (ALL - BUILT_IN, {"count": 1}),
+    "SwitchVersion": (ALL - BUILT_IN, {"version": "test/1"}),
     "ApplyInSessions": (ALL - BUILT_IN, {"envelopes": ["AAAAAAAAAAEAAAAAAAAAAQ=="]}),
     "AuthEnable AuthDisable AuthStatus UserAdd UserGet UserList UserDelete UserChangePassword "
     "UserGrantRole UserRevokeRole RoleAdd RoleGet RoleList RoleDelete RoleGrantPermission "
@@ -332,6 +333,7 @@ METHODS = {
     "apply": (ALL, lambda client: client.apply([b"own"])),
     "status": (ALL, lambda client: client.status()),
     "take_snapshot": (ALL, lambda client: client.take_snapshot()),
+    "switch_version": (ALL - BUILT_IN, lambda client: client.switch_version("test/1")),
     "defragment": (ALL, lambda client: client.defragment()),
     "backup": (ALL, lambda client: first(client.backup())),
 }
@@ -422,6 +424,7 @@ COMMANDS = {
     "timers list, timers retry 1, timers cancel 1": CALLS,
     f"plan --machine {__name__}:Counter": CALLS,
     "user add a, user token a, user remove a, user list, dump, export OUT.sqlite": BUILT_IN,
+    "switch test/1": ALL - BUILT_IN,
     "get k, status, snapshot, defrag, backup OUT.tar, purge --yes": ALL,
 }
 COMMANDS = {line: names for lines, names in COMMANDS.items() for line in lines.split(", ")}

@@ -74,6 +74,7 @@ GRPC = {
         "ReportQueries": (ROOT, {}),
         "MeasureLoad": (USERS, {}),
         "TakeSnapshot": (ROOT, {}),
+        "SwitchVersion": (ROOT, {}),
         "Backup": (ROOT, {}),
         "ReadHistory": (ROOT, {}),
         "Purge": (ROOT, {}),

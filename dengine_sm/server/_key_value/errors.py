@@ -23,6 +23,7 @@ from dengine_sm.errors import (
 from dengine_sm.log.store import RecordTooLargeError
 from dengine_sm.node import CutOffError
 from dengine_sm.node._snapshots.refusal import SnapshotRefusedError
+from dengine_sm.node._versions.switch_refusal import NotDeployedError, SwitchRefusedError
 
 logger = logging.getLogger("dengine_sm.server")
 
@@ -42,7 +43,11 @@ def status_for(call: str, error: Exception) -> Status:
             return error.status
         case InvalidRequestError() | RecordTooLargeError():
             return Status.INVALID_ARGUMENT
-        case NotRunningError() | CommitLogError() | SnapshotRefusedError():
+        case SwitchRefusedError():
+            # After FAILED_PRECONDITION, a client would ask its next server, and an outage of that
+            # server would hide the refusal.
+            return Status.INVALID_ARGUMENT
+        case NotRunningError() | CommitLogError() | SnapshotRefusedError() | NotDeployedError():
             return Status.FAILED_PRECONDITION
         case UnsupportedError():
             return Status.UNIMPLEMENTED
