@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
+from dengine_sm._rpc import RpcError
 from dengine_sm._rpc.api import node_pb2 as node_pb
 from dengine_sm.client._client import (
     Client,
@@ -21,7 +22,9 @@ from dengine_sm.client._client import (
 )
 from dengine_sm.client.watch import Changes, wait_for_other, watch_query
 from dengine_sm.contract import ApplyResult
+from dengine_sm.errors import ClientError
 from dengine_sm.node._state.session_table import Refusal
+from dengine_sm.node._versions.switch_refusal import SwitchRefusedError
 
 
 class QueryDurations(Protocol):
@@ -92,6 +95,15 @@ class GrpcCalls:
             refused = results[position]
             results[position] = Refusal(refused.index, refused.outcome, refused.value)
         return results
+
+    async def switch_version(self, version: str, timeout_s: float) -> str:
+        """Switch the log to a version; a refusal raises `ConfigError` with the node's text."""
+        try:
+            return await self.client.switch_version(version, timeout_s=timeout_s)
+        except ClientError as exc:
+            if exc.code == "INVALID_ARGUMENT" and isinstance(exc.__cause__, RpcError):
+                raise SwitchRefusedError(exc.__cause__.message) from None
+            raise
 
     async def wait_for_other(self, query: bytes, answer: bytes) -> None:
         """Wait until the answer to a query may differ from `answer`."""

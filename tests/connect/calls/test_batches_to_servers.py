@@ -196,7 +196,8 @@ def test_a_batch_outlasts_a_switch(hosts):
     def numbers():
         yield from range(300)
         old.close()
-        successors.append(serve(Lenient))  # a host that starts alone switches at once
+        successors.append(serve(Lenient))
+        successors[0].connection.switch_version()
         yield from range(300, 600)
 
     client, serve = hosts
@@ -207,15 +208,15 @@ def test_a_batch_outlasts_a_switch(hosts):
 
 
 @pytest.mark.slow
-def test_a_handover_ends_a_batch_with_true_outcomes(hosts):
+def test_an_upgrade_without_the_old_rules_ends_a_batch_with_true_outcomes(hosts):
     def numbers():
         yield from range(300)
+        old.close()
         successors.append(serve(Strict))
         yield from range(300, 600)
 
     client, serve = hosts
-    serve(First)
-    successors = []
+    old, successors = serve(First), []
 
     with pytest.raises(BatchError, match="journal/2") as raised:
         client.note(numbers())

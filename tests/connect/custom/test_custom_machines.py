@@ -45,6 +45,7 @@ from dengine_sm.config import (
 )
 from dengine_sm.errors import UpgradeRequiredError
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._switch import Switch
 from dengine_sm.server import NodeServer
 
 
@@ -228,6 +229,7 @@ def test_a_higher_version_takes_over_and_an_older_one_never_takes_it_back(where,
     old = served(Sum, where)
     old.execute(b"add 7")
     new = served(Alike, where)
+    new.switch_version()
 
     assert new.execute(b"add 5") == b"12"
     for one in (old, served(Sum, where)):
@@ -298,10 +300,22 @@ def test_a_newer_client_sends_old_code_no_command(where, served):
     assert service.query(b"total") == b"1"
 
 
+@pytest.fixture
+def overlooked_old_hosts(monkeypatch):
+    """Let new code start as it does beside old hosts that are cut off from the log."""
+
+    async def no_hosts(switch, *, only_serving):
+        return ""
+
+    monkeypatch.setattr(Switch, "_old_hosts", no_hosts)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("overlooked_old_hosts")
 def test_the_workers_of_an_outdated_host_are_told_to_upgrade(url, served, monkeypatch, tmp_path):
     workers = [served(Sum, url, timeout_s=3600) for _ in range(2)]
     assert [one.execute(b"add 1") for one in workers] == [b"1", b"2"]
+    cli("snapshot", "--target", url)
     monkeypatch.setenv("DENGINE_SM_CACHE_DIR", str(tmp_path / "another host"))
 
     assert (new := served(Hundreds, url)).execute(b"add 5") == b"502"
@@ -315,6 +329,7 @@ def test_the_workers_of_an_outdated_host_are_told_to_upgrade(url, served, monkey
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("overlooked_old_hosts")
 async def test_clients_of_several_servers_leave_an_outdated_one(url, tmp_path):
     def node_of(machine):
         section = NodeSection(data_dir=tmp_path / machine.__name__)
@@ -326,6 +341,7 @@ async def test_clients_of_several_servers_leave_an_outdated_one(url, tmp_path):
         addresses = [first.address, second.address]
         async with Client(*addresses) as client, connect_async(Sum, addresses) as connection:
             assert await connection.execute(b"add 7") == await client.query_bytes(b"total")
+            await old.take_snapshot()
             async with new:
                 with pytest.raises(UpgradeRequiredError):
                     await old.wait_stopped()
