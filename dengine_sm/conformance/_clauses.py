@@ -186,7 +186,8 @@ class ClauseChecks(HoldingFixtures):
         - the replay rejects a command that was accepted, and so loses what the snapshot keeps.
 
         The names, order and units of an answer's parts may change. A part without a counterpart,
-        such as a new timestamp, is listed as not tested.
+        such as a new timestamp, is listed as not tested. Without `same_commands_as`, a node makes
+        such a replay only under `accept_replay_until`, or if the log has its version already.
 
         **Upgrades with `same_commands_as`.** For a version that is listed there, the check also
         sends new and rejected commands, and fails if:
@@ -199,7 +200,8 @@ class ClauseChecks(HoldingFixtures):
           randomness or the environment to convert it.
 
         A query may change, so a read that differs from the old code's in all three ways gets only a
-        warning. Without `same_commands_as`, one host converts for all, and may draw random values.
+        warning. Without `same_commands_as`, a load may draw random values, because all hosts adopt
+        the first conversion that is published.
 
         Given only a snapshot, the check fails if a call raises, if the state is empty, or if the
         next snapshot changes it. With `same_commands_as`, it also compares the loads.

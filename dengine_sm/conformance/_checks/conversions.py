@@ -1,7 +1,8 @@
 """Tests that `load` converts an earlier version's snapshot alike on every host (SNAP-2).
 
-With `same_commands_as`, each host loads an old snapshot by itself, so the load must be as
-deterministic as `apply`. Without it, one host converts for all, and this module is not used.
+With `same_commands_as`, each host loads an old snapshot by itself, and serves that state beside the
+other hosts. So the load must be as deterministic as `apply`. Without it, the hosts adopt the first
+conversion that is published, and this module is not used.
 """
 
 from __future__ import annotations

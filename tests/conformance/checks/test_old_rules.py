@@ -83,7 +83,7 @@ def test_a_correct_twin_with_twenty_methods_passes(name, check):
 @pytest.mark.parametrize(
     "name", usually(["DrawsCards", "ReadsTheClock", "FollowsASet"], "DrawsCards")
 )
-def test_a_handover_may_convert_in_any_way(name, methods, check):
+def test_code_without_the_old_rules_may_convert_in_any_way(name, methods, check):
     findings, _ = check(subject_of(name, methods, is_listed=False))
 
     assert findings == []

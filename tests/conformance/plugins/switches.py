@@ -310,7 +310,7 @@ class ConvertsOnlySnapshots(with_twenty_methods(InCents)):
 
 
 def subject_of(name, methods=4, is_listed=True):
-    """Return a second version; unless `is_listed`, it takes the handover instead of the switch."""
+    """Return a second version; unless `is_listed`, it needs a stop of all old hosts."""
     cls = globals()[name]
     earlier = First
     if not is_listed:
