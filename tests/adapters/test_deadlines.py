@@ -23,6 +23,7 @@ from dengine_sm import (
     pass_time,
 )
 from dengine_sm._base.reporting.log_once import warn_once
+from dengine_sm.errors import StorageFormatError
 
 
 @pytest.fixture(autouse=True)
@@ -193,7 +194,7 @@ async def test_the_tools_treat_an_expiry_as_they_treat_a_command(tmp_path):
         assert len(await expired_on(node)) == 1
 
 
-async def test_a_new_version_warns_that_it_replays_a_deadline(tmp_path, caplog):
+async def test_a_new_version_replays_a_deadline_only_with_the_old_rules(tmp_path):
     async with node_at(clock := ManualClock(), Leases, tmp_path / "running") as node:
         await take_lease(node)
         await node.take_snapshot()
@@ -201,11 +202,13 @@ async def test_a_new_version_warns_that_it_replays_a_deadline(tmp_path, caplog):
         await node.tick()
         shutil.copytree(tmp_path / "running", tmp_path / "killed")
 
-    second = variant(snapshot_format="leases/2", readable_formats=("leases/1",))
-    async with node_at(clock, second, tmp_path / "killed") as node:
-        assert await expired_on(node) == [["a", 2]]
+    formats = {"snapshot_format": "leases/2", "readable_formats": ("leases/1",)}
+    with pytest.raises(StorageFormatError, match=r"from log index 2 on.*lacks the rules"):
+        await node_at(clock, variant(**formats), tmp_path / "killed").start()
 
-    assert "the entries 2 to 2 were written under 'leases/1'" in caplog.text
+    with_rules = variant(**formats, same_commands_as=("leases/1",))
+    async with node_at(clock, with_rules, tmp_path / "killed") as node:
+        assert await expired_on(node) == [["a", 2]]
 
 
 # Mistakes

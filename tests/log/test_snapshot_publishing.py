@@ -336,6 +336,39 @@ async def test_an_upload_is_dropped_if_a_snapshot_as_new_is_published_meanwhile(
     assert len(cluster.servers.blobs) == 2
 
 
+@pytest.mark.parametrize("moment", ["before the checksum", "during the upload"])
+async def test_a_conversion_is_not_published_after_another_one(cluster, moment):
+    exchange = cluster.log.snapshot_exchange()
+    exchange.begin_conversion(0)
+    earlier = await cluster.mark()
+    mark = await cluster.mark()
+    if moment == "before the checksum":
+        await cluster.publish(earlier, format=CUSTOM)
+    else:
+        before_next_upload(cluster, lambda: cluster.publish(earlier, format=CUSTOM))
+
+    with pytest.raises(SnapshotError, match="another host has published its state"):
+        await begin_publishing(cluster, mark, format=CUSTOM)
+
+    assert await cluster.published() == [earlier.index]
+    assert (await exchange.rival_conversion()).last_included.index == earlier.index
+
+
+async def test_a_conversion_is_no_rival_of_itself_if_its_commit_gets_no_answer(cluster):
+    async def commit_and_hang(*arguments, **options):
+        await commit(*arguments, **options)
+        await asyncio.Future()
+
+    commit = cluster.log._manifest.commit
+    cluster.log._manifest.commit = commit_and_hang
+    exchange = cluster.log.snapshot_exchange()
+    exchange.begin_conversion(0)
+
+    assert not await ends(begin_publishing(cluster, await cluster.mark(), format=CUSTOM))
+
+    assert (await exchange.rival_conversion(), exchange.conversion) == (None, None)
+
+
 async def test_a_damaged_snapshot_is_not_published_and_the_other_nodes_are_told(cluster):
     mark = await cluster.mark()
     metadata, directory = cluster.snapshot(mark)

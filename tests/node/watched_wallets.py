@@ -52,8 +52,8 @@ def source_of(machine, name="wallet", **facts):
     return MachineSource(name, lambda _: machine, machine.survives, is_one_instance=True, **facts)
 
 
-def quick_node(machine, path, role=DEFAULT_ROLE, commit_log="embedded", **sections):
-    config = NodeConfig(node=NodeSection(data_dir=path), **sections)
+def quick_node(machine, path, role=DEFAULT_ROLE, commit_log="embedded", accept=0, **sections):
+    config = NodeConfig(node=NodeSection(data_dir=path, accept_replay_until=accept), **sections)
     return build_as(role, NodeBuilder(config).commit_log(commit_log), source_of(machine))
 
 

@@ -297,18 +297,6 @@ async def test_a_stop_refuses_new_commands_and_waits_for_the_accepted_ones():
         assert accepted.result().value == b"accepted"
 
 
-async def test_an_appended_batch_is_refused_only_if_none_of_its_commands_can_run():
-    async with running(max_append_bytes=2) as (proposer, _):
-        futures = [proposer.submit(command) for command in [b"x", b"x", b"x", b"y"]]
-        await settle()
-
-        proposer.refuse_appended(STOPPED, lambda command: command == b"x")
-
-        assert [future.done() for future in futures] == [True, True, False, False]
-        assert [future.exception() for future in futures[:2]] == [STOPPED, STOPPED]
-        assert (proposer.pending, proposer.failed) == (2, 2)
-
-
 @pytest.mark.parametrize(("is_replaced", "level"), [(False, logging.ERROR), (True, logging.INFO)])
 async def test_a_log_that_refuses_is_reported_once_until_it_recovers(caplog, is_replaced, level):
     caplog.set_level(logging.INFO, "dengine_sm.node")

@@ -154,23 +154,27 @@ async def test_a_new_host_loads_what_a_child_has_saved(tmp_path, gate):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_an_old_host_serves_while_it_saves_for_a_handover(tmp_path, gate, caplog, is_killed):
+async def test_an_old_host_serves_while_it_saves_for_a_backup_by_new_code(
+    tmp_path, gate, caplog, is_killed
+):
     class Upgraded(Counter):
         snapshot_format = "counter/2"
-        readable_formats = ("counter/1",)
+        readable_formats = same_commands_as = ("counter/1",)
 
-    new = host_of(Upgraded, tmp_path, "b")
-    async with host_of(Counter, tmp_path) as old:
+    async def back_up():
+        return [piece async for piece in new.backup()]
+
+    async with host_of(Counter, tmp_path) as old, host_of(Upgraded, tmp_path, "b") as new:
         await old.propose_many(FIVE)
-        starting = await held_at(gate, new.start())
+        backup = await held_at(gate, back_up())
         await old.propose_many(FIVE)
         if is_killed:
             os.kill(gate.child(), signal.SIGKILL)
         gate.open()
 
-        await starting
+        await backup
+        assert (await core_of(new).log.newest_published()).format == "counter/1"
         assert await new.query_bytes(b"") == b"10"
-        await new.stop()
 
     assert (BY_ITSELF in caplog.text) == is_killed
 

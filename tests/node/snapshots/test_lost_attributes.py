@@ -11,10 +11,12 @@ from node.scripted_snapshots import add_snapshots, stored
 from node.snapshotting_nodes import published
 from node.snapshotting_nodes import start as start
 from support.cli import cli
-from support.wallets import crash, node_of, wallet
+from support.polling import until_async
+from support.wallets import accepted_index, crash, node_of, wallet
 
 from dengine_sm import Rejected, SimpleStateMachine, SnapshotError, Survives, connect
 from dengine_sm.client import Client
+from dengine_sm.errors import StorageFormatError
 from dengine_sm.server import NodeServer
 from dengine_sm.server._metrics import metrics_text, node_families
 
@@ -232,8 +234,10 @@ async def test_a_loss_after_sound_snapshots_is_recovered_by_a_corrected_save(
     await node.propose(b"B2")
     await node.stop()
 
+    corrected = release(number, save=save_all, same_commands_as=["seats/1"] * (number > 1))
     for name in "a", "b" if is_shared else "a":
-        node = await start(name, release(number, save=save_all), is_shared=is_shared)
+        node = await start(name, corrected, is_shared=is_shared)
+        await node.switch_version()
         assert await seats_of(node) == [5, ["A1", "B2"]]
         await node.stop()
         assert stored(node)[0] == node.last_applied.index
@@ -253,25 +257,28 @@ async def test_the_snapshot_of_an_upgrade_must_keep_what_it_has_loaded(
     await node.propose(b"B2")
     await node.stop()
 
-    node = await start("a", release(number, save=save_all), is_shared=is_shared)
+    corrected = release(number, save=save_all, same_commands_as=["seats/2"] * (number > 2))
+    node = await start("a", corrected, is_shared=is_shared)
+    await node.switch_version()
+    await until_async(lambda: not node.status().snapshot_problem and stored(node)[0] > 2)
     assert await seats_of(node) == [2, ["A1", "B2"]]
     assert node.status().snapshot.format == f"seats/{number}"
 
 
-async def test_a_new_version_takes_over_once_hosts_that_cannot_save_stop(virtual_time, start):
+async def test_a_new_version_replays_for_hosts_that_cannot_save_if_that_is_accepted(
+    virtual_time, start
+):
     old_nodes = [await start(name, Plain) for name in "ab"]
     await old_nodes[0].propose(b"A1")
-
-    with pytest.raises(SnapshotError, match="Or stop them all first"):
-        await start("c", release(2, save=save_all))
-
     for node in old_nodes:
-        await crash(node)
-    new = await start("c", release(2, save=save_all))
-    await crash(new)
+        await node.stop()
 
-    new = await start("d", release(2, save=save_all))
-    assert await seats_of(new) == [1, ["A1"]]
+    corrected = release(2, save=save_all)
+    with pytest.raises(StorageFormatError, match="lacks the rules") as refused:
+        await start("c", corrected)
+    await crash(await start("c", corrected, accept=accepted_index(refused.value)))
+
+    assert await seats_of(await start("d", corrected)) == [1, ["A1"]]
 
 
 async def test_a_known_loss_is_not_accepted_for_want_of_room(virtual_time, start, monkeypatch):

@@ -25,11 +25,13 @@ async def test_an_upgrade_ends_although_a_snapshot_replaces_the_state_before_its
     async def append_after_the_old_host(batch):
         if any(batch.commands):
             del log.append
+            old = await host("old", watched(1))
             await old.propose(b"5000")
         await log.append(batch)
 
-    old = await host("old", watched(1))
-    await add_snapshots(old)
+    stopped = await host("old", watched(1))
+    await add_snapshots(stopped)
+    await stopped.stop()
     log = SharedLog(tmp_path / "new" / "log", Prompt(tmp_path / "log"))
     log.append = append_after_the_old_host
     new = quick_node(watched(2), tmp_path / "new", commit_log=log)

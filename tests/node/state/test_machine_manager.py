@@ -118,16 +118,6 @@ async def test_a_start_deletes_the_state_of_an_unfinished_rebuild(tmp_path, mana
     assert manager.directory.states() == [tmp_path / "state-1"]
 
 
-async def test_a_reused_state_knows_what_an_interrupted_upgrade_has_replayed(tmp_path, manager_of):
-    await fill(tmp_path, watched(), is_killed=True)
-    manager = await manager_of(watched(2))
-    manager.directory.use_state(tmp_path / "state-1", "wallet", "wallet/1", opened_by="wallet/2")
-
-    await manager.open()
-
-    assert manager.custom.versions.replayed == {"wallet/1": (1, LAST)}
-
-
 async def test_a_state_ahead_of_its_log_is_refused_and_recorded(tmp_path, manager_of):
     await fill(tmp_path, watched())
     ahead = LogId(reached_in(tmp_path).term, LAST + 1)

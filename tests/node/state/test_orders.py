@@ -18,6 +18,7 @@ from dengine_sm.node._snapshots.snapshotter import Snapshotter
 from dengine_sm.node._state.data_directory import _read_record
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._upgrade import Upgrade
+from dengine_sm.node._versions.replayed_answers import ANSWERS
 
 in_virtual_time = pytest.mark.usefixtures("virtual_time")
 on_disk = partial(wallet, survives=Survives.KILL, has_reproducible_snapshots=False)
@@ -44,7 +45,9 @@ def buffering(version):
     def accepts(_, entry):
         return entry.format == "wallet/1" or int(entry.data) < 1000
 
-    return on_disk(version, store=store, flush=flush, stop=stop, accepts=accepts, is_killed=False)
+    members = {"store": store, "flush": flush, "stop": stop, "accepts": accepts}
+    earlier = [f"wallet/{one}" for one in range(1, version)]
+    return on_disk(version, **members, same_commands_as=earlier, is_killed=False)
 
 
 async def kill(node):
@@ -52,9 +55,9 @@ async def kill(node):
     await crash(node)
 
 
-async def start_until(step, machine, path):
+async def start_until(step, machine, path, **settings):
     """Start a node, and kill it when it reaches a method, which `step` names with its class."""
-    node = node_of(machine, path)
+    node = node_of(machine, path, **settings)
 
     def die(*_):
         machine_of(node).is_killed = True
@@ -200,18 +203,16 @@ async def test_a_rebuild_at_a_start_does_not_let_reads_go_back(host, caplog):
     assert [applied.index for applied in at_switch] == [last.index]
 
 
-async def test_a_start_warns_of_the_replay_of_an_upgrade_that_has_ended_early(tmp_path, caplog):
+async def test_an_accepted_replay_that_has_ended_early_leaves_no_state_to_reuse(tmp_path):
     async with node_of(buffering(1), tmp_path) as node:
-        await node.propose_many([b"500", b"7"])
+        await node.propose_many([b"5000", b"7"])
         await kill(node)
-    await start_until((Upgrade, "run"), on_disk(2), tmp_path)
-    assert "replayed" not in caplog.text
+    (tmp_path / ANSWERS).unlink()  # as after a power failure
 
-    async with node_of(on_disk(2), tmp_path):
-        pass
+    await start_until((Upgrade, "run"), on_disk(2), tmp_path, accept=2)
 
-    assert "rebuilding the state" not in caplog.text
-    assert "1 to 2 were written under 'wallet/1', and are replayed by 'wallet/2'" in caplog.text
+    async with node_of(on_disk(1), tmp_path) as node:
+        assert await total(node) == 5007
 
 
 async def test_the_sessions_catch_up_before_the_state_counts_as_applied(tmp_path, monkeypatch):

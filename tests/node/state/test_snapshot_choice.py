@@ -23,12 +23,13 @@ from dengine_sm.errors import (
     UpgradeRequiredError,
 )
 from dengine_sm.files import identity_of
+from dengine_sm.log._version_entries import Change
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.rebuild import (
     begin_state,
+    changes_after,
     fetch_snapshot,
     trim_snapshots,
-    version_after,
     versions_of,
 )
 from dengine_sm.snapshots import SnapshotStore
@@ -219,16 +220,16 @@ async def test_an_empty_format_is_a_version_only_for_its_own_backend(
     assert versions_of(manager.source, manager.directory).current == expected
 
 
-async def test_the_next_version_entry_tells_the_version_of_the_entries_before_it(tmp_path):
+async def test_a_local_log_is_searched_for_the_version_entries_after_an_index(tmp_path):
     async with quick_node(in_memory(), tmp_path) as node:
         await node.propose(b"1")
-        await crash(node)
 
     async with quick_node(in_memory(2), tmp_path) as node:
         await node.propose(b"1")
-        versions = [await version_after(core_of(node).log, index) for index in range(4)]
+        found = [await changes_after(core_of(node).log, index) for index in range(4)]
 
-    assert versions == ["wallet/1", "wallet/1", None, None]
+    ahead = {1: Change("wallet/1", "wallet/2")}
+    assert found == [ahead, ahead, {}, {}]
 
 
 async def test_a_whole_replay_begins_with_the_first_version_of_the_log(tmp_path, manager_of):

@@ -3,8 +3,11 @@
 import asyncio
 import io
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import pytest
+from node.snapshotting_nodes import settled
+from support.polling import until_async
 from support.variants import spread
 from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, rows, wallet
@@ -128,6 +131,42 @@ async def test_an_old_host_that_cannot_save_fails_the_backup_until_it_stops(star
 
     await old.stop()
     assert await restored(new, second()) == ("wallet/2", [5000])
+
+
+@pytest.mark.parametrize("busy_s", [1, 70])
+async def test_an_old_host_that_is_busy_with_a_snapshot_is_asked_again(start, restored, busy_s):
+    old, new = await start("old", wallet(1)), await start("new", second())
+    await old.propose(b"5000")
+
+    async with core_of(old).manager.snapshotting:
+        backup = asyncio.create_task(restored(new, second()))
+        await asyncio.sleep(busy_s)
+        await old.propose(b"6000")
+
+    version, amounts = await backup
+    assert (version, amounts[0]) == ("wallet/1", 5000)
+
+
+async def test_the_next_old_host_is_asked_if_the_uploader_dies(start, restored, monkeypatch):
+    async def hang(node, *_):
+        uploaders.append(node)
+        await asyncio.Future()
+
+    uploaders = []
+    hosts = [await start(name, wallet(1)) for name in "ab"]
+    new = await start("new", second())
+    await hosts[0].propose(b"5000")
+
+    with monkeypatch.context() as patch:
+        for node in hosts:
+            patch.setattr(core_of(node).log._manifest, "upload", partial(hang, node))
+        backup = asyncio.create_task(restored(new, second()))
+        (doomed,) = await until_async(lambda: uploaders)
+    hosts.remove(doomed)
+    await settled(hosts[0], 1)
+    await crash(doomed)
+
+    assert await backup == ("wallet/1", [5000])
 
 
 async def test_a_purge_and_a_snapshot_name_the_way_out(start):

@@ -10,7 +10,7 @@ from support.virtual_time import VirtualStore
 from support.wallets import Wallet, crash, rows, wallet
 
 from dengine_sm import CommitLogError, Survives
-from dengine_sm.node._handover import Handover
+from dengine_sm.node._conversions import Conversions
 from dengine_sm.node._internal import core_of
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
@@ -54,15 +54,12 @@ def convert_without_upload(start):
 async def test_the_published_conversion_replaces_it(start, convert_without_upload, survives):
     machine = drawing_ids(survives)
     lost = await convert_without_upload(machine)
-    with patch.object(Handover, "adopt_rival", AsyncMock()):  # the kill comes first
+    with patch.object(Conversions, "_adopt", AsyncMock()):  # the kill comes first
         with refused_uploads():
             winner = await start("b", machine)
             loser = await start("a", machine)
         with refused_uploads(core_of(loser).log.store):
-            await winner.take_snapshot()
-            await until_async(
-                lambda: not core_of(winner).log.snapshot_exchange().has_unpublished_conversion
-            )
+            await until_async(lambda: not core_of(winner).conversions.is_pending)
         await loser.propose(b"1")
         await core_of(loser).snapshotter.take_here(is_interim=True)
         assert (await rows(loser))[:1] == lost != (await rows(winner))[:1]

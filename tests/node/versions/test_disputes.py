@@ -11,7 +11,7 @@ from support.polling import until_async
 from support.tills import Dearer, Raised, Till
 from support.wallets import crash, total, wallet
 
-from dengine_sm import DEngineError, StateDivergenceError, Survives, UpgradeRequiredError
+from dengine_sm import DEngineError, StateDivergenceError, Survives
 from dengine_sm._base.system.clock import LogClock, SystemClock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import winner_of
@@ -248,6 +248,7 @@ async def test_a_snapshot_of_the_others_lets_a_killed_edited_host_start(hosts):
 
 async def test_a_snapshot_of_the_empty_log_does_not_hide_its_version(hosts):
     class KeepsTheOldRule(Raised):
+        same_commands_as = (Till.snapshot_format,)
         fee = property(lambda self: 1 if self.entry.format == Till.snapshot_format else 10)
 
     old = await hosts.start("old")
@@ -258,8 +259,7 @@ async def test_a_snapshot_of_the_empty_log_does_not_hide_its_version(hosts):
     new = await hosts.start("new", KeepsTheOldRule)
 
     assert await new.query_bytes(b"") == b"99"
-    with pytest.raises(UpgradeRequiredError):
-        await old.wait_stopped()
+    assert (await new.propose(b"100")).value == b"198"
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ from support.tills import Dearer, Till
 from support.wallets import accepted_index, crash, node_of, total, wallet
 
 from dengine_sm import ConfigError, StateDivergenceError, Survives, connect
+from dengine_sm.errors import StorageFormatError
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._internal import core_of
 from dengine_sm.node._state.data_directory import DIVERGED
@@ -65,8 +66,8 @@ def place(request, tmp_path):
 @in_memory_and_on_disk
 @pytest.mark.parametrize(
     "members",
-    [{}, {"version": 2}, {"version": 2, "same_commands_as": ["wallet/1"]}],
-    ids=["same version", "raised version", "same commands"],
+    [{}, {"version": 2, "same_commands_as": ["wallet/1"]}],
+    ids=["same version", "same commands"],
 )
 async def test_the_earlier_code_starts_after_each_refusal(place, survives, members):
     await place.kill_after_deposits(survives)
@@ -77,6 +78,19 @@ async def test_the_earlier_code_starts_after_each_refusal(place, survives, membe
         assert ("entry at log index 2 " in str(refusal), refusal.log_id.index) == (True, 2)
 
     assert not (place.data / DIVERGED).exists()
+    assert await place.total(wallet(1, survives)) == 5007
+    assert await place.total(new) == 5007
+
+
+@in_memory_and_on_disk
+async def test_it_also_starts_after_code_without_its_rules_was_refused(place, survives):
+    await place.kill_after_deposits(survives)
+    new = edited(survives, version=2)
+
+    for _ in range(2):
+        with pytest.raises(StorageFormatError, match=r"from log index 1 on.*lacks the rules"):
+            await place.total(new)
+
     assert await place.total(wallet(1, survives)) == 5007
     assert await place.total(new) == 5007
 

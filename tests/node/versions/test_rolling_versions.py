@@ -4,14 +4,12 @@ import asyncio
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from support.polling import until_async
 from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of, rows, total, wallet
 
 from dengine_sm import NotRunningError, ProposalOutcomeUnknown, Survives
-from dengine_sm.errors import ConfigError, UpgradeRequiredError
+from dengine_sm.errors import ConfigError, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._internal import core_of
 from dengine_sm.node._role import Purpose, Role
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("virtual_time")]
@@ -21,13 +19,14 @@ both = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
 @pytest.fixture
 async def start(tmp_path):
 
-    async def start(name, machine, *, is_temporary=False):
+    async def start(name, machine, *, is_temporary=False, **settings):
         log = SharedLog(tmp_path / name / "log", VirtualStore(tmp_path / "log"))
         node = node_of(
             machine,
             tmp_path / name,
             log,
             Role(purpose=Purpose.TEMPORARY if is_temporary else Purpose.HOST),
+            **settings,
         )
         stack.push_async_callback(crash, node)  # which is faster than a stop
         await node.start()
@@ -38,7 +37,7 @@ async def start(tmp_path):
 
 
 @both
-async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survives, caplog):
+async def test_a_stop_of_all_hosts_keeps_what_old_nodes_acknowledge(start, survives):
     a, b, c = [await start(name, wallet(1, survives)) for name in "abc"]
     await a.propose(b"5000")
     await a.stop()
@@ -49,18 +48,14 @@ async def test_a_rolling_upgrade_keeps_what_old_nodes_acknowledge(start, survive
             while True:
                 acknowledged.append(await b.propose(b"5000"))
 
-    a, _ = await asyncio.gather(start("a", wallet(2, survives)), write())
+    await asyncio.gather(write(), b.stop(), c.stop())
+    a = await start("a", wallet(2, survives))
     await a.propose_many([b"7", b"6000"])
 
-    for old in (b, c):
-        await until_async(lambda old=old: old.status().failure)
-        assert isinstance(core_of(old).failure, UpgradeRequiredError)
-        await old.stop()
     with pytest.raises(UpgradeRequiredError, match="needs the upgrade"):
         await start("b", wallet(1, survives))
     for node in [a, *[await start(name, wallet(2, survives)) for name in "bcd"]]:
         assert await total(node) == 5007 + 5000 * len(acknowledged)
-    assert "replayed" not in caplog.text
 
 
 async def test_new_nodes_with_different_states_agree_on_one(start):
@@ -68,13 +63,16 @@ async def test_new_nodes_with_different_states_agree_on_one(start):
     await old.propose(b"5000")
     await crash(old)
 
-    nodes = await asyncio.gather(*(start(name, wallet(2, Survives.KILL)) for name in "ba"))
+    new = wallet(2, Survives.KILL)
+    nodes = await asyncio.gather(start("b", new, accept=1), start("a", new))
 
     assert await rows(nodes[0]) == await rows(nodes[1])
 
 
 async def test_nodes_without_data_that_start_together_agree(start, tmp_path):
-    await (await start("old", wallet(1))).propose(b"5000")
+    old = await start("old", wallet(1))
+    await old.propose(b"5000")
+    await old.stop()
     machines = {"a": wallet(2), "b": wallet(2, Survives.KILL), "c": wallet(2)(tmp_path / "unused")}
 
     nodes = await asyncio.gather(*(start(*one) for one in machines.items()))
@@ -92,17 +90,6 @@ async def test_a_clean_stop_leaves_a_snapshot_for_a_node_without_data(start, sur
     assert await total(await start("new", wallet(2, survives))) == 5000
 
 
-async def test_after_a_crash_of_all_nodes_one_replays_and_the_others_follow(start, caplog):
-    old = await start("a", wallet(1, Survives.KILL))
-    await old.propose_many([b"5000", b"7"])
-    await crash(old)
-
-    nodes = [await start(name, wallet(2, Survives.KILL)) for name in "ba"]
-
-    assert [await rows(one) for one in nodes] == [[[7, "wallet/1"]]] * 2
-    assert "written under 'wallet/1', and are replayed by 'wallet/2'" in caplog.text
-
-
 async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start):
     old = await start("old", wallet(1))
     await old.propose(b"1")
@@ -115,11 +102,12 @@ async def test_old_nodes_continue_beside_a_version_with_the_same_commands(start)
     assert new.status().snapshot is None
 
 
-async def test_the_second_deploy_replaces_the_snapshot_of_an_old_node_that_stopped_last(start):
+async def test_the_switch_replaces_the_snapshot_of_an_old_node_that_stopped_last(start):
     second = wallet(2, same_commands_as=["wallet/1"])
     old, new = await start("old", wallet(1)), await start("new", second)
     await old.propose(b"1")
     await old.stop()
+    await new.switch_version()
     await new.stop()
     new = await start("new", second)
 
@@ -140,7 +128,10 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     service = await start("service", wallet(1))
     await service.propose(b"1")
 
-    await (await start("tool", wallet(2), is_temporary=True)).stop()
+    with pytest.raises(StorageFormatError, match="lacks the rules"):
+        await start("tool", wallet(2), is_temporary=True)
+    tool = await start("tool", wallet(2, same_commands_as=["wallet/1"]), is_temporary=True)
+    await tool.stop()
     with pytest.raises(ConfigError, match="holds the data of 'wallet'"):
         await start("other", wallet(1, snapshot_format="other/1"))
 
@@ -148,22 +139,17 @@ async def test_neither_a_tool_nor_another_machine_stops_the_service(start):
     assert service.status().snapshot is None
 
 
-@pytest.mark.parametrize("has_service", [True, False])
-async def test_a_temporary_node_hands_its_state_over_only_if_no_service_does(
-    start, caplog, has_service
-):
+async def test_an_idle_temporary_node_refuses_no_upgrade_and_stops_at_its_entry(start):
     service = await start("service", wallet(1))
     temporary = await start("temporary", wallet(1), is_temporary=True)
-    if not has_service:
-        await service.stop()
-    await temporary.propose(b"1")
+    await temporary.propose(b"5000")
+    await service.stop()
 
-    await start("new", wallet(2))
+    new = await start("new", wallet(2))
 
     with pytest.raises(UpgradeRequiredError):
         await temporary.wait_stopped()
-    assert (core_of(temporary).snapshotter.newest.index == 1) is not has_service
-    assert "are replayed by" not in caplog.text
+    assert await total(new) == 5000
 
 
 async def test_restarts_and_an_upgrade_do_not_shorten_the_history(start):

@@ -4,11 +4,11 @@ import asyncio
 import shutil
 
 import pytest
-from conformance.plugins.stores import Unsynced
 from support.notes import in_memory, on_disk, plain_class, subclass, without_base
+from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of
 
-from dengine_sm import Entry, NotRunningError, UnsupportedError
+from dengine_sm import Entry, ProposalOutcomeUnknown, UnsupportedError
 from dengine_sm._base.codec import encode
 from dengine_sm.entries import EntryBlock
 from dengine_sm.log._embedded.writer import FileLog
@@ -17,6 +17,7 @@ from dengine_sm.log._version_entries import VersionEntry, version_entry
 from dengine_sm.log.shared import SharedLog
 from dengine_sm.node._commands.session_request import request_for
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._role import DEFAULT_ROLE, Purpose, Role
 from dengine_sm.node._state.session_table import SessionTable
 from dengine_sm.node._versions import versions
 
@@ -133,25 +134,27 @@ def test_only_an_entry_that_changes_the_version_closes_sessions(second, expected
     assert [kind for *_, kind in verdicts] == [expected]
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("version", [subclass, on_disk])
-async def test_an_old_node_knows_that_its_command_in_flight_has_not_run(
+async def test_the_command_in_flight_of_an_old_temporary_node_does_not_run(
     tmp_path, monkeypatch, version
 ):
-    def node(name, cls):
-        log = SharedLog(tmp_path / name / "log", Unsynced(tmp_path / "log.db"))
-        return node_of(cls, tmp_path / name, log)
+    def node(name, cls, role=DEFAULT_ROLE):
+        log = SharedLog(tmp_path / name / "log", VirtualStore(tmp_path / "log"))
+        return node_of(cls, tmp_path / name, log, role)
 
     async def on_its_way(batch):
         delayed.extend(batch.commands)
 
-    await (old := node("old", version(1))).start()
-    session_id, delayed = int.from_bytes((await send(old, 0, 0)).value), []
+    async with node("host", version(1)) as host:
+        await (old := node("old", version(1), Role(purpose=Purpose.TEMPORARY))).start()
+        session_id, delayed = int.from_bytes((await send(old, 0, 0)).value), []
+        await host.take_snapshot()
     monkeypatch.setattr(core_of(old).log, "append", on_its_way)
     late = asyncio.ensure_future(send(old, session_id, 1, b"2"))
 
     async with node("new", version(2)) as new:
-        with pytest.raises(NotRunningError, match=r"needs the upgrade.*nothing changed"):
+        with pytest.raises(ProposalOutcomeUnknown, match="needs the upgrade"):
             await late
         await core_of(new).propose_envelope(*delayed)
         assert await new.query_bytes(b"") == b""

@@ -306,30 +306,6 @@ async def test_without_an_old_host_the_winners_of_a_vote_switch_at_once(start):
     assert await fee_at(right[1]) == 10
 
 
-async def test_a_host_that_starts_alone_switches_at_once(start):
-    old = await start("a", Till)
-    await old.propose(b"100")
-    await crash(old)
-
-    new = await start("a", Second)
-
-    assert await published(new) == "till/2"
-    assert (await new.propose(b"100")).value == b"189"
-
-
-async def test_a_host_that_stops_without_an_old_host_switches_and_saves(start):
-    old, staying = await start("old", Till), await start("staying", Second)
-    await (await start("leaving", Second)).stop()
-    assert await fee_at(staying) == 1
-    leaving = await start("leaving", Second)
-    await old.stop()
-    await asyncio.sleep(15)
-
-    await leaving.stop()
-
-    assert (await published(staying), await fee_at(staying)) == ("till/2", 10)
-
-
 @pytest.mark.slow
 async def test_an_old_host_that_returns_within_the_grace_holds_the_switch_up_again(start):
     old, new = await start("old", Till), await start("new", Second)

@@ -8,7 +8,7 @@ import pytest
 from support.cli import cli_async
 from support.counter import InMemory
 from support.polling import until_async
-from support.wallets import crash, node_of, rows, total, wallet
+from support.wallets import accepted_index, crash, node_of, rows, total, wallet
 
 from dengine_sm import Survives
 from dengine_sm._tools import recover
@@ -64,15 +64,16 @@ async def test_an_upgrade_after_a_clean_stop_replays_nothing(tmp_path, survives,
         await run(wallet(1, survives), tmp_path)
 
 
-async def test_a_replay_after_a_crash_names_both_versions_and_the_way_back(tmp_path, caplog):
+async def test_a_restore_takes_an_accepted_replay_back(tmp_path):
     async with node_of(wallet(1), data := tmp_path / "data") as node:
         await node.propose_many([b"5000", b"7"])
         await crash(node)
     (data / ".answer-checksums").unlink()  # as after a power failure
 
-    assert await run(wallet(2), data) == [[7, "wallet/1"]]
+    with pytest.raises(StorageFormatError, match="lacks the rules") as refused:
+        await run(wallet(2), data)
+    assert await run(wallet(2), data, accept=accepted_index(refused.value)) == [[7, "wallet/1"]]
 
-    assert "1 to 2 were written under 'wallet/1', and are replayed by 'wallet/2'" in caplog.text
     await printed("restore", data, "--until", 2, "--target", back := tmp_path / "back")
     await run(wallet(1), back)
     assert await run(wallet(2), back) == [[5000, "wallet/1"], [7, "wallet/1"]]
@@ -85,7 +86,7 @@ async def test_a_whole_replay_gives_each_entry_its_version(tmp_path, is_recovere
         await (await node.open_session()).propose(b"7")
         await node.propose(b"6000")
     shutil.rmtree(tmp_path / "snapshots")
-    third = wallet(3, accepts=by_format)
+    third = wallet(3, accepts=by_format, same_commands_as=["wallet/2"])
 
     if is_recovered:
         await recover.go_on(node.config, third, from_state=False)
@@ -149,7 +150,9 @@ async def test_the_commands_of_an_unlisted_version_are_not_replayed(
 
     # Only a replay would let version 2 reject the command, and none is needed unless it was lost.
     needs_replay = is_killed and survives is Survives.NOTHING
-    rules = {"accepts": by_format} if needs_replay else {}
+    rules = {}
+    if needs_replay and next_version == 2:
+        rules = {"accepts": by_format, "same_commands_as": ["wallet/1"]}
     assert await run(wallet(next_version, survives, **rules), tmp_path) == ROWS[:1]
 
 

@@ -1,4 +1,4 @@
-"""On a shared log, other code continues from a snapshot, and tries it before it takes over."""
+"""On a shared log, other code continues from a snapshot that a stop or a vote has left."""
 
 import asyncio
 from contextlib import suppress
@@ -7,12 +7,9 @@ from unittest.mock import AsyncMock
 import pytest
 from node.snapshotting_nodes import published, settled
 from node.snapshotting_nodes import start as start
-from support.polling import until_async
-from support.wallets import Wallet, accepted_index, crash, total, wallet
+from support.wallets import Wallet, accepted_index, total, wallet
 
 from dengine_sm import (
-    DEngineError,
-    SnapshotError,
     StateDivergenceError,
     Survives,
 )
@@ -30,7 +27,7 @@ def edited(survives):
     return wallet(1, survives, accepts=lambda _, entry: int(entry.data) < 1000)
 
 
-def broken(survives=Survives.NOTHING):
+def broken(survives):
     """Return a version 2 that cannot load a state with a large amount."""
 
     def load(self, path):
@@ -99,27 +96,7 @@ async def test_a_node_that_joins_saves_unless_it_is_a_script(start, sign):
 
 @pytest.mark.slow
 @in_memory_and_on_disk
-@pytest.mark.parametrize("is_warm", [False, True])
-async def test_a_failed_load_leaves_the_old_version_serving_and_startable(start, survives, is_warm):
-    old = await start("a", wallet(1, survives))
-    restarted = await start("b", wallet(1, survives), serves=True) if is_warm else None
-    await old.propose(b"1")
-    if restarted:
-        await restarted.stop()  # the new version can load this snapshot
-    await old.propose(b"5000")
-
-    for _ in range(2):
-        with pytest.raises(StorageFormatError, match="currency"):
-            await start("b", broken(survives))
-
-    await old.propose(b"1")
-    assert await total(await start("b", wallet(1, survives))) == 5002
-    assert await total(await start("c", wallet(2, survives))) == 5002
-
-
-@pytest.mark.slow
-@in_memory_and_on_disk
-async def test_so_it_does_if_all_old_hosts_have_stopped(start, survives):
+async def test_a_failed_load_leaves_the_old_version_startable(start, survives):
     first, last = [await start(name, wallet(1, survives)) for name in "ab"]
     for node, amount in (first, b"1"), (last, b"5000"):
         await node.propose(amount)
@@ -129,103 +106,6 @@ async def test_so_it_does_if_all_old_hosts_have_stopped(start, survives):
         await start("a", broken(survives))
 
     assert await total(await start("a", wallet(1, survives))) == 5001
-
-
-async def test_a_host_that_is_busy_with_a_snapshot_is_asked_again(start):
-    old = await start("a", wallet(1))
-    await old.propose(b"5000")
-
-    async with core_of(old).manager.snapshotting:
-        starting = asyncio.create_task(start("b", broken()))
-        await until_async(core_of(old).log._snapshots._awaiting_handover)
-
-    with pytest.raises(StorageFormatError, match="currency"):
-        await starting
-    assert (await old.propose(b"1")).succeeded
-
-
-@pytest.mark.slow
-async def test_so_is_the_next_one_if_the_uploader_dies(start, monkeypatch):
-    nodes = [await start(name, wallet(1)) for name in "ab"]
-    await nodes[0].propose(b"5000")
-    uploaders = []
-
-    with monkeypatch.context() as patch:
-        for node in nodes:
-            upload = lambda *_, node=node: uploaders.append(node) or asyncio.Future()  # noqa: E731
-            patch.setattr(core_of(node).log._manifest, "upload", upload)
-        starting = asyncio.create_task(start("c", broken()))
-        (doomed,) = await until_async(lambda: uploaders)
-    nodes.remove(doomed)
-    await settled(nodes[0], 1)
-    await crash(doomed)
-
-    with pytest.raises(StorageFormatError, match="currency"):
-        await starting
-    assert (await nodes[0].propose(b"1")).succeeded
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("names", ["c", "cd"])
-async def test_under_writes_the_new_version_applies_no_old_command(start, names):
-    async def write(node):
-        with suppress(DEngineError):
-            while True:
-                acknowledged.append(await node.propose(b"5000"))
-
-    acknowledged, nodes = [], [await start(name, wallet(1)) for name in "ab"]
-    writers = asyncio.gather(*map(write, nodes))
-    await until_async(lambda: acknowledged)
-    new = wallet(2, accepts=lambda _, entry: {"wallet/2": False}[entry.format])
-
-    nodes = await asyncio.gather(*(start(name, new) for name in names))
-
-    await writers
-    assert {await total(one) for one in nodes} == {5000 * len(acknowledged)}
-
-
-@in_memory_and_on_disk
-async def test_a_host_that_cannot_save_is_not_taken_over_until_it_is_stopped(start, survives):
-    async def save(self, directory, last_included):
-        if self.len():
-            raise SnapshotError("the disk is full")
-        return await Wallet.generate_snapshot_data(self, directory, last_included)
-
-    old = await start("a", wallet(1, generate_snapshot_data=save))
-    await old.propose(b"7")
-
-    for _ in range(2):
-        with pytest.raises(SnapshotError, match="could try its load, so this start is refused"):
-            await start("b", wallet(2, survives))
-    await old.propose(b"7")
-    assert "the disk is full" in old.status().snapshot_problem
-
-    await old.stop()
-    assert await total(await start("b", wallet(2, survives))) == 14
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("directory", ["a", "client"])
-async def test_the_upgrade_proceeds_beside_a_mere_client(start, caplog, directory):
-    await (await start("a", wallet(1))).stop()
-    old = await start(directory, wallet(1), is_temporary=True)
-    await old.propose(b"7")
-
-    async with asyncio.timeout(30):
-        assert await total(await start("b", wallet(2))) == 7
-    assert "takes over without trying its load" in caplog.text
-
-
-async def test_the_new_host_waits_for_an_old_one_that_is_writing_a_snapshot(start):
-    old = await start("old", wallet(1))
-    await old.propose(b"5000")
-
-    async with core_of(old).manager.snapshotting:
-        starting = asyncio.create_task(start("new", wallet(2)))
-        await asyncio.sleep(70)
-        assert (await old.propose(b"5000")).succeeded
-
-    assert await total(await starting) == 10_000
 
 
 # Votes
