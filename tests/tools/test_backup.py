@@ -180,7 +180,7 @@ def test_the_backup_of_a_machine_with_a_timer_ends_where_its_directory_does(tmp_
     assert written["last_applied"] == status["commit_index"]
 
 
-NewWallet = wallet(2)
+NewWallet = wallet(2, same_commands_as=["wallet/1"])
 
 
 async def test_newer_code_backs_up_a_directory_and_leaves_its_version(tmp_path: Path) -> None:

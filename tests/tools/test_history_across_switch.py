@@ -1,6 +1,7 @@
 """`backup`, `restore` and `verify --replay` work before, across and after a switch."""
 
 import asyncio
+import re
 import shutil
 from itertools import count
 
@@ -13,7 +14,6 @@ from support.wallets import crash
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.config import BackupSection, HistorySection, LogSection, NodeSection
-from dengine_sm.node._internal import core_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("prompt_departures")]
 HISTORY = HistorySection(max_age_s=10**6)
@@ -88,7 +88,7 @@ async def test_on_a_shared_log(url, tmp_path, restored, backup):
         assert await restored(Second, await backup(url)) == (198, 288)
         assert await restored(Till, url) == (198, 297)
 
-        await core_of(new).upgrade.switch.switch()
+        await new.switch_version()
         across = (await new.propose(b"100")).index
         await until_compared(url, 3)
         assert await restored(Second, url) == (288, 378)
@@ -164,3 +164,19 @@ async def test_tools_with_new_code_leave_a_directory_to_the_old_code(tmp_path, u
 
     async with node_of(Second, tmp_path / "new", log=LogSection(url=url)) as new:
         assert (await new.propose(b"100")).value == b"288"
+
+
+@pytest.mark.parametrize("place", ["directory", "url"])
+async def test_a_purge_follows_the_switch_that_its_refusal_names(place, tmp_path, url):
+    data = tmp_path / "data"
+    target, sections = (url, {"log": LogSection(url=url)}) if place == "url" else (data, {})
+    async with node_of(Till, data, **sections) as old:
+        await old.propose(b"100")
+    options = "--target", target, *NEW_CODE
+
+    refused = await cli_async("purge", "--yes", *options, code=None)
+    await cli_async(*re.search("'dengine-sm (switch .*?)'", refused.stderr)[1].split(), *options)
+    await cli_async("purge", "--yes", *options)
+
+    async with node_of(Second, data, **sections) as new:
+        assert (await new.propose(b"100")).value == b"189"

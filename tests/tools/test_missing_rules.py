@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from node.backup.takeovers import branches
+from node.backup.takeovers import before_branch, branches
 from support.cli import cli_async
 from support.damage import read_tree
 from support.departures import prompt_departures  # noqa: F401 - a fixture
@@ -372,6 +372,17 @@ async def test_auto_restore_leaves_the_old_instance_serving(way_out, monkeypatch
             await old.stop()
         machine = Charging if way_out == "stop" else Keeping
         assert await total_in("new", machine, backup=RESTORING) == 300
+
+
+@pytest.mark.slow
+async def test_auto_restore_replays_no_command_that_comes_after_its_trial(monkeypatch):
+    monkeypatch.setattr(takeover, "handover_s", lambda _: 1000)
+    monkeypatch.setattr(takeover, "_LOOKS", 100_000)
+    await serve(Free, deposits=2, backup=RESTORING)
+    async with node_of(Free, DATA, backup=RESTORING) as old:
+        before_branch(monkeypatch, 2, lambda: old.propose(b"100"))
+
+        assert await total_in("new", Charging, backup=RESTORING) == 300
 
 
 @pytest.mark.slow

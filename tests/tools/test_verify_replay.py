@@ -45,6 +45,10 @@ class Keeping(Raised):
         return 1 if self.entry.format == "till/1" else 10
 
 
+class Careless(Raised):
+    same_commands_as = ("till/1",)
+
+
 class Unlisted(Dearer):
     snapshot_format = "till/2"
     readable_formats = ()
@@ -171,6 +175,8 @@ def test_a_raised_version_is_compared_with_the_answers_of_the_earlier_one(anywhe
 
     assert "with 'till/1' did" in changed
     assert "raise the number" not in changed
+    assert "starts only after a clean stop" in changed
+    assert "has to keep the old rule" in replay(Careless, where, code=1)["problem"]
     assert replay(Keeping, where)["compared"] == 1
     assert replay(WithReset, where)["compared"] == 1
     assert "'till/1'" in replay(Unlisted, where, code=NOT_COMPARED)["problem"]

@@ -189,16 +189,15 @@ async def test_a_refused_restore_leaves_the_writer_alone_and_the_directory_empty
 
 
 @pytest.mark.slow
-async def test_a_new_version_of_a_custom_machine_learns_which_one_wrote_the_log(caplog):
+async def test_a_new_version_of_a_custom_machine_learns_which_one_wrote_the_log():
     async with node_on("a") as node:
         await count_up(node)
         await core_of(node).shipper.flush()
         shutil.copytree("backup", "at the crash")
 
     section = BackupSection("at the crash", auto_restore=True)
-    assert await life(node_on("b", Second, backup=section)) == 2
-
-    assert any("counter/1" in one and "counter/2" in one for one in caplog.messages)
+    with pytest.raises(DEngineError, match="the log has version 'counter/1'"):
+        await node_on("b", Second, backup=section).start()
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from node.backup.stepped import INTERVAL_S, Backup, MemoryTarget, restore
 from node.backup.takeovers import before_branch, branches, node_on
 from support.cli import cli_async
 from support.polling import until_async
-from support.tills import Dearer, Raised, Till
+from support.tills import Dearer, Till
 from support.wallets import crash, node_of
 
 from dengine_sm._base.option_names import NotedOptions
@@ -216,7 +216,7 @@ async def test_a_handover_to_a_new_rule_is_not_refused_and_has_the_last_answer(m
     monkeypatch.setattr(takeover, "handover_s", lambda _: 1000)
     monkeypatch.setattr(takeover, "_LOOKS", 100_000)
     monkeypatch.setattr(rounds, "handover_s", lambda _: 1000)
-    new = node_on("new", Raised, backup=HANDING_OVER)
+    new = node_on("new", Dearer, backup=HANDING_OVER)
 
     async with node_on("old", Slow, backup=HANDING_OVER) as old:
         await old.propose(b"100")

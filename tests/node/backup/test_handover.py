@@ -386,12 +386,12 @@ async def test_edited_code_continues_from_the_state_of_the_old_one(survives, sto
     await cli_async("verify", "--target", "backup")
 
 
-async def test_the_replay_of_a_trial_start_causes_no_warning(caplog):
+async def test_the_replay_of_a_trial_start_does_not_become_the_state(caplog):
     async with node_on("old", wallet(1)) as old:
         await old.propose(b"5000")
         await core_of(old).shipper.flush()
 
-        async with node_on("new", wallet(2)) as new:
+        async with node_on("new", wallet(2, same_commands_as=["wallet/1"])) as new:
             assert (await total(new), "are replayed" in caplog.text) == (5000, False)
 
 
@@ -450,7 +450,7 @@ async def test_the_old_code_starts_again_if_the_new_one_cannot_load_the_last_sna
     async with node_on("old", wallet(1)) as old:
         await old.propose(b"5000")
         with pytest.raises(StorageFormatError, match="a bug of the new release"):
-            await node_on("new", wallet(2, load=load)).start()
+            await node_on("new", wallet(2, same_commands_as=["wallet/1"], load=load)).start()
 
     async with node_on("again", wallet(1)) as again:
         assert await total(again) == 5000

@@ -146,14 +146,6 @@ async def test_a_backup_that_may_have_a_writer_is_tried_on_a_copy_first():
         assert await total(node) == 1
 
 
-async def test_a_trial_does_not_repeat_the_warning_of_a_replay(caplog):
-    await leave_unclosed_backup()
-
-    await live(instance("new", watched(2)))
-
-    assert caplog.text.count("are replayed by 'wallet/2'") == 1
-
-
 async def test_a_failed_trial_leaves_the_backup_to_its_writer():
     def accepts(_, entry):
         raise KeyError(entry.format)
@@ -161,7 +153,7 @@ async def test_a_failed_trial_leaves_the_backup_to_its_writer():
     await leave_unclosed_backup()
 
     with pytest.raises(KeyError, match="wallet/1"):
-        await instance("new", watched(2, accepts=accepts)).start()
+        await instance("new", watched(2, same_commands_as=["wallet/1"], accepts=accepts)).start()
 
     assert branches() == [1]
     assert os.listdir("new") == ["LOCK"]

@@ -193,23 +193,22 @@ async def test_a_tool_leaves_the_version_of_a_local_log(tmp_path, role, version)
     async with quick_node(watched(1), tmp_path) as node:
         await node.propose(b"1")
 
-    async with quick_node(watched(2), tmp_path, role) as node:
+    async with quick_node(watched(2, same_commands_as=["wallet/1"]), tmp_path, role) as node:
         await node.propose(b"2")
 
         assert (await rows(node))[-1] == [2, f"wallet/{version}"]
 
 
-async def test_a_tool_upgrades_no_cluster(host, caplog):
+async def test_a_tool_upgrades_no_cluster(host):
     service = await host("service", watched(1))
     await service.propose(b"1")
 
-    visitor = await host("visitor", watched(2), TOOL)
+    visitor = await host("visitor", watched(2, same_commands_as=["wallet/1"]), TOOL)
     await visitor.propose(b"2")
     await service.propose(b"3")
 
     assert await rows(service) == [[1, "wallet/1"], [2, "wallet/1"], [3, "wallet/1"]]
     assert service.status().snapshot is None
-    assert "are replayed by 'wallet/2'" in caplog.text
 
 
 @pytest.mark.parametrize(
