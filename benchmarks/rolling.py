@@ -13,10 +13,10 @@ the time between two of its answers.
    `same_commands_as`. It then runs `dengine-sm switch` against the first host, and lasts until all
    hosts have the common state.
 
-The first host rebuilds its state from the last old snapshot (the rebase), switches and saves. The
-two others then adopt its snapshot. The pauses for the rebase and the adoptions are those that the
-hosts log. Each host also gets a client of its own for the switch, and "Switch" is the longest gap
-of these three clients.
+The first host rebuilds its state from the last old snapshot (the rebase), and switches. One host
+then saves, and the two others adopt its snapshot. The pauses for the rebase and the adoptions are
+those that the hosts log. Each host also gets a client of its own for the switch, and "Switch" is
+the longest gap of these three clients.
 
 With `--forkable`, both versions declare `has_forkable_state`. With `--old-python`, the hosts of the
 old version run the release that is installed for that Python.
