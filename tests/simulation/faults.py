@@ -17,7 +17,7 @@ _READ_LIMIT_S = 30
 _PAUSE_S = 2
 """The second after which a silent host loses the write lease, and a few round trips."""
 _DOCUMENTED_ERRORS = CommitLogError, NotRunningError, ProposalOutcomeUnknown, SnapshotError
-_MOMENTS = "start", "stop", "upload", "download", "large append"
+_MOMENTS = "start", "stop", "upload", "download", "large append", "rebuild"
 
 
 def _a_while():
@@ -314,6 +314,23 @@ async def deploy(host):
 
 async def deploy_at_once(host):
     await asyncio.gather(*map(start_a_canary, host.cluster.hosts))
+
+
+async def stop_all_and_install(cluster, machine):
+    """Stop all hosts, in turn or at once; their supervisors then start them with this machine."""
+    cluster.note("the operator stops all hosts")
+    cluster.is_kept_down = True
+    if dice().random() < 0.5:
+        await asyncio.gather(*(host.stop() for host in cluster.hosts))
+
+    for host in dice().sample(cluster.hosts, len(cluster.hosts)):
+        await host.stop()
+        while not host.service.is_gone:  # a fault may have begun the stop
+            await asyncio.sleep(0.2)
+
+    for host in cluster.hosts:
+        host.machine = machine
+    cluster.is_kept_down = False
 
 
 _OF_THE_LOG = (

@@ -4,7 +4,7 @@ import asyncio
 import json
 from itertools import count
 
-from simulation import faults, world
+from simulation import world
 from simulation.promises import Promise
 from simulation.workload import Workload, in_session
 from simulation.world import current, dice
@@ -20,14 +20,21 @@ def _compute():
         current().world.cluster.compute()
 
 
+def _note(entry):
+    if current() and (workload := current().world.cluster.workload):
+        workload.note_entry(entry)
+
+
 class Lines(SimpleStateMachine):
     snapshot_format = "lines/1"
     has_reproducible_snapshots = True
+    saved = "lines", "points"
     lines = ()
+    points = 0
+    """A part of the state that no command's answer shows."""
 
     def apply(self, command):
-        if current() and (workload := current().world.cluster.workload):
-            workload.note_entry(self.entry)
+        _note(self.entry)
 
         if command.startswith(b"add "):
             raise Rejected("unknown command")
@@ -38,54 +45,36 @@ class Lines(SimpleStateMachine):
         else:
             entry = self.entry
             self.lines = [*self.lines, [int(command), entry.time_ms, entry.elapsed_ms, self.fee()]]
+            self.points += self.reward()
             return json.dumps([len(self.lines), self.lines[-1]]).encode()
         return b"%d" % len(self.lines)
 
     def fee(self):
         return 1
 
+    def reward(self):
+        return self.fee()
+
     def query(self, query):
-        return json.dumps(self.lines).encode()
+        return json.dumps(getattr(self, query.decode() or "lines")).encode()
 
     def save(self, path):
         _compute()
-        path.write_text(json.dumps(self.lines))
+        path.write_text(json.dumps({name: getattr(self, name) for name in self.saved}))
 
     def load(self, path):
         _compute()
-        self.lines = json.loads(path.read_text())
-
-
-class DearerLines(Lines):
-    snapshot_format = "lines/2"
-    readable_formats = ("lines/1",)
-
-    def fee(self):
-        if self.entry.format == self.snapshot_format:
-            return 2
-
-        replaying = current().process
-        cluster = replaying.host.cluster
-        has_had_fault = cluster.kills or any(one.has_had_fault for one in cluster.hosts)
-        Promise.HANDED_OVER.check(has_had_fault, "a replay after clean stops")
-        for old in cluster.services:
-            if old.is_replaced and old.is_serving and old.ready_s < replaying.began_s:
-                is_excused = old.may_seem_dead_since(replaying.began_s - 10)
-                Promise.HANDED_OVER.check(is_excused, f"a replay beside {old.host.name}")
-        return 1
+        vars(self).update(json.loads(path.read_text()))
 
 
 class UncomparedLines(Lines):
     has_reproducible_snapshots = False
 
 
-class DearerUncomparedLines(DearerLines):
-    has_reproducible_snapshots = False
-
-
 class Clearing:
     """Makes a class of lines clear each line at a deadline, and note the entry and the fee."""
 
+    saved = *Lines.saved, "cleared"
     cleared = ()
 
     def next_deadline(self):
@@ -94,31 +83,16 @@ class Clearing:
 
     def on_deadline(self):
         entry = self.entry
+        _note(entry)
         while (due_ms := self.next_deadline()) is not None and due_ms <= entry.elapsed_ms:
             self.cleared = [*self.cleared, [entry.index, entry.elapsed_ms, self.fee()]]
-
-    def query(self, query):
-        return json.dumps(self.cleared).encode() if query == b"cleared" else super().query(query)
-
-    def save(self, path):
-        _compute()
-        path.write_text(json.dumps({"lines": self.lines, "cleared": self.cleared}))
-
-    def load(self, path):
-        super().load(path)
-        if isinstance(self.lines, dict):  # a version without deadlines saves only its lines
-            vars(self).update(self.lines)
 
 
 class ClearedLines(Clearing, Lines):
     pass
 
 
-class DearerClearedLines(Clearing, DearerLines):
-    pass
-
-
-async def _lines_on(host, query=b""):
+async def read_on(host, query=b""):
     return json.loads(await host.call(lambda node: node.query_bytes(query)))
 
 
@@ -156,7 +130,7 @@ class Journal(Workload):
 
         known = max(self._answers, default=0)
         with self.sending() as host:
-            seen = await _lines_on(host)
+            seen = await read_on(host)
             Promise.FRESH_READ.check(len(seen) >= known, f"{len(seen)} of {known} lines")
             shorter, self._longest = sorted([seen, self._longest], key=len)
             Promise.SAME_STATE.check(shorter == self._longest[: len(shorter)], "different lines")
@@ -166,7 +140,7 @@ class Journal(Workload):
 
     async def finish(self):
         await asyncio.sleep(8)  # the last late requests arrive
-        lines, *others = [await _lines_on(host) for host in self.cluster.hosts]
+        lines, *others = [await read_on(host) for host in self.cluster.hosts]
         Promise.SAME_STATE.check(others == [lines] * len(others), "different lines")
 
         self.check_applied(number for number, *_ in lines)
@@ -183,7 +157,7 @@ class Journal(Workload):
 
     async def _check_cleared(self, lines):
         await asyncio.sleep(_CLEARING_MS / 1000 + 1)  # a late request may have added the last line
-        cleared, *others = [await _lines_on(host, b"cleared") for host in self.cluster.hosts]
+        cleared, *others = [await read_on(host, b"cleared") for host in self.cluster.hosts]
         Promise.SAME_STATE.check(others == [cleared] * len(others), "different cleared lines")
         Promise.TIMER_ONCE.check(len(cleared) == len(lines), f"{len(cleared)} of {len(lines)}")
 
@@ -199,23 +173,11 @@ class Journal(Workload):
         await services[0].call(lambda node: node.take_snapshot())  # so that none is due soon
         await asyncio.sleep(5)
         await services[0].call(lambda node: node.propose(b"differ"))
-        await asyncio.sleep(15)
+        await asyncio.sleep(15 + self.cluster.lost_turn_s)
         failures = [one.failure and type(one.failure) for one in services]
         Promise.MINORITY_STOPS.check(failures == [None, OutvotedError, None], failures)
 
-        lines = await _lines_on(services[0].host)
+        lines = await read_on(services[0].host)
         services[1].end()
         await services[1].host.start()
-        Promise.SAME_STATE.check(await _lines_on(services[1].host) == lines, "after the vote")
-
-
-class Upgrade(Journal):
-    """The new release changes a rule, so its first host takes the state over from the old ones."""
-
-    strains = faults.interrupt_a_rollout, faults.race_snapshots
-    canary_share = 1
-
-    def __init__(self, cluster):
-        super().__init__(cluster)
-        pairs = (ClearedLines, DearerClearedLines), (UncomparedLines, DearerUncomparedLines)
-        self.releases = dice().choice(pairs)
+        Promise.SAME_STATE.check(await read_on(services[1].host) == lines, "after the vote")

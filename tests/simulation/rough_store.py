@@ -24,7 +24,7 @@ DROP_S = 3.0
 """The longest time after a fault in which a call that began during the fault can still fail."""
 
 
-def _is_version_entry(kind, data):
+def is_version_entry(kind, data):
     return kind == "log" and _CHANGE in data
 
 
@@ -39,7 +39,12 @@ class RoughServers(Servers):
     used_bytes = 0
     full_s = -math.inf
     """When they last refused a record for lack of room."""
-    has_version_entry = False
+    version_entry_s = math.inf
+    """When they got the first version entry."""
+
+    @property
+    def has_version_entry(self):
+        return self.version_entry_s < math.inf
 
     @property
     def published_format(self):
@@ -63,7 +68,8 @@ class RoughServers(Servers):
             raise StoreFullError("the records have reached max_bytes")
         position = super().append(key, kind, data, after)
         self.used_bytes += size
-        self.has_version_entry |= _is_version_entry(kind, data)
+        if is_version_entry(kind, data):
+            self.version_entry_s = min(self.version_entry_s, now())
         return position
 
     def arrive_late(self, *request):
@@ -147,7 +153,7 @@ class RoughStore(Store):
 
     async def append(self, key, kind, data, after):
         assert len(data) <= self.max_record_bytes
-        if _is_version_entry(kind, data):
+        if is_version_entry(kind, data):
             self._tell("version entry")
         if kind == "log":
             self._tell("large append" if len(data) > 10_000 else "append")

@@ -15,7 +15,7 @@ from dengine_sm import CommitLogError, DEngineError
 from dengine_sm.application import SchemaError
 from dengine_sm.application.failures import ConversionFailed
 from dengine_sm.config import HistorySection
-from dengine_sm.errors import ProposalOutcomeUnknown, SnapshotError, UpgradeRequiredError
+from dengine_sm.errors import ProposalOutcomeUnknown, StorageFormatError, UpgradeRequiredError
 from dengine_sm.log._records import unpack_commands
 from dengine_sm.node._readiness import why_not_ready
 
@@ -154,7 +154,7 @@ async def _supervise(host):
         await asyncio.sleep(dice().uniform(0.1, 1))
         service = host.service
         is_running = service.is_ready and not (service.is_stopping or service.is_frozen)
-        if service.is_gone and now() >= host.down_until_s:
+        if service.is_gone and now() >= host.down_until_s and not host.cluster.is_kept_down:
             await _start(host)
         elif is_running and (service.failure or service.is_outdated):
             _check_lockout(service)
@@ -174,9 +174,8 @@ async def _start(host):
         if isinstance(exc, UpgradeRequiredError | SchemaError):
             is_excused = service.may_be_refused
             host.machine = cluster.workload.releases[-1]
-        elif isinstance(exc, SnapshotError) and "could try its load" in str(exc):
-            # An old host that cannot reach the log publishes no snapshot for the handover.
-            is_excused = cluster.troubled_s > service.began_s
+        elif isinstance(exc, StorageFormatError):
+            is_excused = cluster.workload.answer_refusal(service, exc)
         else:
             # A migration reports a full log with an error of its own.
             is_full = isinstance(exc, ConversionFailed) and "the log is too full" in str(exc)
@@ -207,8 +206,7 @@ async def _recover(cluster):
     await asyncio.gather(*map(_check_recovery, cluster.hosts))
 
     if any(one.is_replaced for one in cluster.services):
-        for host in cluster.hosts:
-            await faults.start_a_canary(host)
+        await cluster.workload.complete_deploy()
     host = dice().choice(cluster.hosts)
     if dice().random() < 0.5 and host.service.is_serving:
         await host.stop()

@@ -7,11 +7,12 @@ import pytest
 from simulation.cluster import scenario
 from support.leases import AddsExpiry, Everlasting, Leases, Stuck
 
+from dengine_sm.errors import StorageFormatError
 from dengine_sm.node import _switch
 
 
 class Shouting(Leases):
-    """Drops the first version's rule, so it needs a handover."""
+    """Drops the first version's rule, so it needs a stop of all hosts."""
 
     snapshot_format = "leases/2"
     readable_formats = ("leases/1",)
@@ -112,7 +113,8 @@ async def test_added_deadlines_wait_quietly_for_the_switch(cluster):
     await asyncio.sleep(_switch._GRACE_S + 15)
     old.machine = AddsExpiry
     await old.start()
-    assert await expired_on(old, new) == [["a", index + 2]]
+    switched_at = new.service.node._core.upgrade.versions.changed_at
+    assert await expired_on(old, new) == [["a", switched_at]]
 
 
 @scenario
@@ -132,7 +134,7 @@ async def test_a_changed_rule_holds_from_the_switch_on(cluster):
 
 
 @scenario
-async def test_a_handover_keeps_what_the_old_code_did_after_its_last_snapshot(cluster):
+async def test_a_new_rule_replays_no_deadline_after_the_last_old_snapshot(cluster):
     old, new = await cluster.start(Leases, 2)
     await take(old, "a 10000", "b 30000")
     await new.stop()
@@ -140,7 +142,13 @@ async def test_a_handover_keeps_what_the_old_code_did_after_its_last_snapshot(cl
     await asyncio.sleep(12)
     [expiry] = await expired_on(old)
 
+    old.kill()
     new.machine = Shouting
+    with pytest.raises(StorageFormatError, match="start 'leases/1' once, and stop it cleanly"):
+        await new.start()
+
+    await old.start()
+    await old.stop()
     await new.start()
     assert await expired_on(new) == [expiry]
 

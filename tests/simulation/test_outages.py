@@ -7,6 +7,7 @@ from simulation.cluster import scenario
 from simulation.world import now
 
 from dengine_sm import Machine, SimpleStateMachine, command, migration
+from dengine_sm.errors import StorageFormatError
 
 pytestmark = pytest.mark.slow
 
@@ -117,37 +118,43 @@ async def test_a_killed_host_holds_a_migration_up_only_for_seconds(cluster, outa
     assert now() - began_s < limit_s
 
 
-@pytest.mark.parametrize("step", ["start", "roll call", "rehearsal", "handover"])
+@pytest.mark.parametrize("step", ["start", "roll call"])
 @scenario
-async def test_a_new_rule_replays_nothing_of_a_host_that_reconnects_late(cluster, step):
-    def has_reached_step():
-        if new.service.node is None or (upgrade := new.service.node._core.upgrade) is None:
-            return step == "start"
-        steps = {
-            "roll call": new.service.node._core.shared._follower.decoder.roll_call,
-            "rehearsal": upgrade.handover._rehearsed,
-            "handover": upgrade.handover.entry_index,
-        }
-        return steps.get(step, True)
+async def test_a_new_rule_is_refused_beside_a_host_that_reconnects_late(cluster, step):
+    def has_begun_roll_call():
+        node = new.service.node
+        return node and node._core.upgrade and node._core.shared._follower.decoder.roll_call
 
     old, new = await cluster.start(Adding, 2)
     await new.stop()
     new.machine = Doubling
     old.store.distance_s = 0.02
-    answers = [await old.call(lambda node: node.propose(b"1"))]
-
-    async def keep_adding():
-        while True:
-            answers.append(await old.call(lambda node: node.propose(b"1")))
+    await old.call(lambda node: node.propose(b"1"))
 
     starting = asyncio.create_task(new.start())
-    adding = asyncio.gather(keep_adding(), return_exceptions=True)
     await asyncio.sleep(0)
-    while not has_reached_step():
+    while step == "roll call" and not has_begun_roll_call():
         await asyncio.sleep(0.002)
-    await asyncio.gather(cut_off(new, 12), cut_off(old, 12 + 7), starting, adding)
+    await asyncio.gather(cut_off(new, 12), cut_off(old, 12 + 7))
 
-    # The last command has an unknown outcome, and may have run under the new rule.
-    total = int(await new.call(lambda node: node.query_bytes(b"")))
-    assert 0 <= total - int(answers[-1].value) <= 2
-    assert not any("are replayed by" in line for line in cluster._trace)
+    with pytest.raises(StorageFormatError, match="It would stop these hosts: a"):
+        await starting
+    assert (await old.call(lambda node: node.propose(b"1"))).value == b"2"
+
+
+@scenario
+async def test_a_stop_ends_a_start_that_waits_for_the_old_hosts_to_reconnect(cluster):
+    old, new = await cluster.start(Adding, 2)
+    await new.stop()
+    new.machine = Doubling
+    await old.call(lambda node: node.propose(b"1"))
+
+    with new.cut_off():
+        starting = asyncio.gather(new.start(), return_exceptions=True)
+        await asyncio.sleep(8)
+    while new.service.node._core.upgrade is None:
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(1)
+    assert not starting.done()
+
+    await asyncio.wait_for(new.stop(), 5)

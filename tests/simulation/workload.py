@@ -53,6 +53,18 @@ class Workload:
             await asyncio.sleep(dice().uniform(0, faulty_s * 0.6))
             await faults.start_a_canary(dice().choice(self.cluster.hosts))
 
+    def note_version_entry(self, service):
+        """Check a process that is about to append a version entry."""
+
+    def answer_refusal(self, service, error):
+        """React to a start that is refused for its format, and tell whether that was right."""
+        return False
+
+    async def complete_deploy(self):
+        """Bring all hosts to the last release, once the faults have ended."""
+        for host in self.cluster.hosts:
+            await faults.start_a_canary(host)
+
     async def await_deploy(self):
         """Wait for what follows a deploy, once the faults have ended and all hosts serve."""
 

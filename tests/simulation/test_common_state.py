@@ -1,4 +1,4 @@
-"""In a handover, one old host uploads, and all new hosts get one state, also after a fault."""
+"""After a change of version, all hosts get one state, also after a fault or a careless release."""
 
 import asyncio
 import json
@@ -7,10 +7,13 @@ from contextlib import suppress
 import pytest
 from simulation import world
 from simulation.cluster import scenario
-from simulation.journal import DearerLines, DearerUncomparedLines, Lines, UncomparedLines
-from simulation.world import current, dice
+from simulation.journal import Lines, UncomparedLines, read_on
+from simulation.rough_store import is_version_entry
+from simulation.switch import CarelessLines, CarelessUncomparedLines, NextLines
+from simulation.upgrade import DearerLines, DearerUncomparedLines
+from simulation.world import current, dice, now
 
-from dengine_sm import CommitLogError, SimpleStateMachine
+from dengine_sm import CommitLogError, Node, SimpleStateMachine, StateDivergenceError
 from dengine_sm.log._records import Activity, Duty
 from dengine_sm.log._snapshot_manifest import _unpack
 
@@ -35,13 +38,13 @@ async def test_a_failed_upload_of_the_upgrades_snapshot_is_repeated_once(
     first, second = await cluster.start(old_machine, 2)
     await add_line(first)
     for host in first, second:
-        host.kill()
+        await host.stop()
         host.machine = new_machine
 
     first.store.write_blob = refuse_upload
     await first.start()
     await asyncio.sleep(2)
-    assert cluster.servers.published_index == 0
+    assert cluster.servers.published_format == "lines/1"
     del first.store.write_blob
 
     await asyncio.wait_for(second.start(), 40)
@@ -85,6 +88,7 @@ async def test_repeated_uploads_fill_no_disk_and_purge_no_history(
 async def test_an_old_host_awaits_no_checksum_of_a_snapshot_that_a_newer_one_has_replaced(cluster):
     [old] = await cluster.start(Lines, 1)
     await add_line(old)
+    await old.call(Node.take_snapshot)
 
     with old.cut_off():
         await asyncio.sleep(8)
@@ -93,6 +97,12 @@ async def test_an_old_host_awaits_no_checksum_of_a_snapshot_that_a_newer_one_has
     await asyncio.sleep(10)
 
     assert "it needs the upgrade" in str(old.service.failure)
+
+
+async def take_turn(node):
+    turns = node._core.snapshotter.turns
+    async with turns.turn(turns.log):
+        pass
 
 
 async def kill_during_its_turn(host):
@@ -105,17 +115,24 @@ async def kill_during_its_turn(host):
 @scenario
 async def test_a_restarted_host_gives_up_the_turn_of_its_killed_process(cluster):
     first, second = await cluster.start(UncomparedLines, 2)
-    await add_line(first)
-    first.kill()
     await kill_during_its_turn(second)
-    first.machine = second.machine = DearerUncomparedLines
 
-    first.store.write_blob = refuse_upload
-    await first.start()
-    del first.store.write_blob
+    await second.start()
 
-    # The second host waits for the first one's snapshot, which must not wait for it in turn.
-    await asyncio.wait_for(second.start(), 40)
+    await asyncio.wait_for(first.call(take_turn), 5)
+
+
+@scenario
+async def test_the_turns_of_several_dead_hosts_end_together(cluster):
+    first, *others = await cluster.start(UncomparedLines, 3)
+    for host in others:
+        await kill_during_its_turn(host)
+    await asyncio.sleep(5)
+
+    began_s = now()
+    await first.call(take_turn)
+
+    assert now() - began_s < 35
 
 
 class Members(SimpleStateMachine):
@@ -164,14 +181,14 @@ async def require_one_state(hosts):
     assert others == [first] * len(others)
 
 
-async def hosts_to_upgrade(cluster, count, *, beside=0):
-    """Return stopped hosts with the new code; `beside` further hosts still run the old code."""
-    hosts = await cluster.start(Members, count + beside)
+async def hosts_to_upgrade(cluster, count):
+    """Return stopped hosts with the new code."""
+    hosts = await cluster.start(Members, count)
     await add_line(hosts[0])
-    for host in hosts[:count]:
+    for host in hosts:
         await host.stop()
         host.machine = MembersWithCards
-    return hosts[:count]
+    return hosts
 
 
 def note_uploads(hosts):
@@ -190,10 +207,9 @@ def note_uploads(hosts):
     return names
 
 
-@pytest.mark.parametrize("old_hosts", [0, 1])
 @scenario
-async def test_new_hosts_that_start_together_adopt_one_conversion(cluster, old_hosts):
-    hosts = await hosts_to_upgrade(cluster, 3, beside=old_hosts)
+async def test_new_hosts_that_start_together_adopt_one_conversion(cluster):
+    hosts = await hosts_to_upgrade(cluster, 3)
 
     await asyncio.gather(*(host.start() for host in hosts))
 
@@ -283,61 +299,193 @@ async def test_a_second_conversion_is_not_published_over_the_first(cluster):
 
 @pytest.mark.slow
 @scenario
-async def test_one_old_host_uploads_the_last_state(cluster):
-    async def keep_adding():
-        while True:
-            await add_line(old_hosts[0])
-            await asyncio.sleep(0.05)
+async def test_a_new_host_waits_for_the_slow_final_snapshot_of_an_old_one(cluster):
+    [old] = await cluster.start(Members, 1)
+    await add_line(old)
+    old.save_s = 40
+    stopping = asyncio.create_task(old.stop())
+    await asyncio.sleep(1)
 
-    [new] = await hosts_to_upgrade(cluster, 1, beside=3)
-    old_hosts = cluster.hosts[1:]
-    await asyncio.sleep(5)
+    hosts = await cluster.start(MembersWithCards, 1)
+
+    await stopping
+    await require_one_state(hosts)
+
+
+async def slip_in_a_command(cluster, count):
+    """Let old hosts return and commit a command just before a new host's version entry arrives.
+
+    Return the old hosts, and the start of the new host, which has sent that entry.
+    """
+    new, *old_hosts = await hosts_to_upgrade(cluster, count + 1)
+    is_sent = asyncio.Event()
+    may_arrive = False
+    append = new.store.append
+
+    async def append_late(key, kind, data, after):
+        if is_version_entry(kind, data):
+            cluster.loop.call_soon_threadsafe(is_sent.set)
+            while not may_arrive:
+                await asyncio.sleep(0.01)
+        return await append(key, kind, data, after)
+
+    new.store.append = append_late
+    starting = asyncio.create_task(new.start())
+    await is_sent.wait()
+
+    for host in old_hosts:
+        host.machine = Members
+        await host.start()
+    await old_hosts[0].call(lambda node: node.propose(b"2"))
+
+    may_arrive = True
+    return old_hosts, starting
+
+
+async def require_loaded_members(host):
+    # Only a member that `load` has read gets a number.
+    assert [*map(bool, (await cards_on(host)).values())] == [True, True]
+
+
+@scenario
+async def test_one_old_host_uploads_the_last_state_at_a_version_entry(cluster):
+    old_hosts, starting = await slip_in_a_command(cluster, 3)
     for host in old_hosts:
         host.store.transfer_s = 1
-    adding = asyncio.gather(keep_adding(), return_exceptions=True)
-    await asyncio.sleep(1)
     uploads = note_uploads(old_hosts)
 
-    await new.start()
+    await starting
 
-    await adding
     await asyncio.sleep(15)
-    assert len(uploads) == 2  # the first snapshot is for the trial of the load
+    assert len(uploads) == 1
     assert all("it needs the upgrade" in str(host.service.failure) for host in old_hosts)
+    await require_loaded_members(cluster.hosts[0])
 
 
 @pytest.mark.slow
 @scenario
-async def test_a_new_host_waits_for_an_old_one_however_slowly_it_saves(cluster):
-    [old] = await cluster.start(Members, 1)
-    await add_line(old)
-    old.save_s = 70
-    starting = asyncio.create_task(cluster.start(MembersWithCards, 1))
-    await asyncio.sleep(65)
+async def test_a_new_host_waits_at_its_version_entry_however_slowly_an_old_one_saves(cluster):
+    [old], starting = await slip_in_a_command(cluster, 1)
     old.save_s = 310
-    await old.call(lambda node: node.propose(b"2"))
 
-    [new] = await starting
+    await starting
 
-    # Only a member that `load` has read gets a number.
-    assert [*map(bool, (await cards_on(new)).values())] == [True, True]
+    await require_loaded_members(cluster.hosts[0])
 
 
 @pytest.mark.parametrize("count", [1, 2])
 @scenario
 async def test_old_hosts_that_stop_at_the_version_entry_leave_their_last_state(cluster, count):
-    old_hosts = await cluster.start(Members, count)
-    await add_line(old_hosts[0])
+    old_hosts, starting = await slip_in_a_command(cluster, count)
     for host in old_hosts:
         host.save_s = 2
 
-    starting = asyncio.create_task(cluster.start(MembersWithCards, 1))
-    await cluster.next_moment(["upload"])  # the snapshot for the trial of the load
-    await old_hosts[0].call(lambda node: node.propose(b"2"))
-    await cluster.next_moment(["version entry"])
     await asyncio.sleep(0.5)
     await asyncio.gather(*(host.stop() for host in old_hosts))
-    [new] = await starting
+    await starting
 
-    # Only a member that `load` has read gets a number.
-    assert [*map(bool, (await cards_on(new)).values())] == [True, True]
+    await require_loaded_members(cluster.hosts[0])
+
+
+@scenario
+async def test_a_new_host_awaits_no_snapshot_of_an_old_one_that_is_killed_in_its_upload(cluster):
+    async def hang(chunks):
+        cluster.tell(old, "hanging upload")
+        await asyncio.Future()
+
+    [old], starting = await slip_in_a_command(cluster, 1)
+    old.store.write_blob = hang
+    await cluster.next_moment(["hanging upload"])
+
+    old.kill()
+
+    await asyncio.wait_for(starting, 20)
+    assert (await cards_on(cluster.hosts[0])).keys() == {"1", "2"}
+
+
+# Careless releases
+
+
+async def upgrade_in_turn(hosts, machine):
+    """Give each host another snapshot to begin at, and so another state if the code is careless."""
+    for host in hosts:
+        await add_line(hosts[-1])
+        await hosts[-1].call(Node.take_snapshot)
+        await host.stop()
+        host.machine = machine
+        await host.start()
+
+
+async def points_on(hosts):
+    return [await read_on(host, b"points") for host in hosts]
+
+
+@pytest.mark.parametrize(
+    ("old_machine", "new_machine"),
+    [(Lines, CarelessLines), (UncomparedLines, CarelessUncomparedLines)],
+)
+@scenario
+async def test_a_careless_host_that_switches_and_dies_leaves_the_state_of_the_old_rules(
+    cluster, old_machine, new_machine
+):
+    hosts = first, *_ = await cluster.start(old_machine, 3)
+    await upgrade_in_turn(hosts, new_machine)
+    assert await points_on(hosts) == [5, 4, 3]
+
+    await first.call(Node.switch_version)
+    first.kill()
+    await asyncio.sleep(45)
+    await first.start()
+
+    assert await points_on(hosts) == [3, 3, 3]
+
+
+class RashLines(NextLines):
+    """Forgets a test of `entry.format` in a rule that the answers show."""
+
+    def fee(self):
+        return 2
+
+
+@scenario
+async def test_a_careless_canary_whose_answers_differ_stops_only_itself(cluster):
+    hosts = canary, old = await cluster.start(Lines, 2)
+    await canary.stop()
+    canary.machine = RashLines
+    await canary.start()
+
+    await add_line(old)
+
+    with pytest.raises(StateDivergenceError, match="Start the earlier code here"):
+        await asyncio.wait_for(canary.service.call(Node.wait_stopped), 10)
+    canary.service.end()
+    canary.machine = Lines
+    await canary.start()
+    await add_line(canary)
+    assert await points_on(hosts) == [2, 2]
+    assert not cluster.servers.has_version_entry
+
+
+class TellingLines(CarelessUncomparedLines):
+    """Has a new command, whose answer shows the careless state once the log has switched."""
+
+    def apply(self, command):
+        if command == b"points" and self.entry.format != "lines/1":
+            return b"%d" % self.points
+        return super().apply(command)
+
+
+@scenario
+async def test_a_careless_host_that_shows_its_state_before_it_adopts_stops_only_itself(cluster):
+    hosts = first, careless, last = await cluster.start(UncomparedLines, 3)
+    await upgrade_in_turn(hosts, TellingLines)
+
+    await first.call(Node.switch_version)
+    await first.call(lambda node: node.propose(b"points"))
+    await asyncio.sleep(15)
+
+    assert isinstance(careless.service.failure, StateDivergenceError)
+    assert await points_on([first, last]) == [3, 3]
+    careless.service.end()
+    await careless.start()
+    assert await points_on(hosts) == [3, 3, 3]
