@@ -29,7 +29,7 @@ INTERRUPTED = 130
 MEANINGS = {
     OK: "done; also a node that SIGTERM or Ctrl-C told to stop",
     NEGATIVE: "done, and the answer is no: key absent, swap not matched, lock taken, "
-    "lines refused, clauses not passed, deploy would fail, replay differs",
+    "lines refused, clauses not passed, deploy would fail, replay differs or is refused",
     USAGE: "the command line is wrong",
     CONFIG: "a location, the configuration, a plugin or an extra is wrong or missing",
     STORAGE: "storage refused or is damaged, or a node stopped itself",

@@ -460,3 +460,17 @@ async def test_a_stored_state_of_a_careless_canary_does_not_outlast_a_stop_of_al
     without_rules = await start("canary", wallet(2, Survives.KILL))
 
     assert await rows(without_rules) == [OLD_ROW]
+
+
+async def test_an_answer_just_before_a_rebuild_gets_its_checksum_into_the_log(start):
+    old = await start("old", WithSilentDeposit)
+    new = await start("new", Dearer)
+    await old.propose(b"1")
+    await old.stop()
+    await core_of(new).switch.switch()
+
+    answered = await new.propose(b"1")
+    await new.take_snapshot()
+    await asyncio.sleep(3)
+
+    assert core_of(new).log._follower.decoder.answered_to == answered.index
