@@ -323,8 +323,8 @@ def test_a_client_of_a_later_custom_machine_upgrades_nothing(opened, where):
             client.execute(b"add 1")
         assert service.execute(b"add 1") == b"2"
 
-        with client.serve():
-            assert client.execute(b"add 1") == b"102"
+    with client.serve():
+        assert client.execute(b"add 1") == b"102"
 
 
 @pytest.mark.slow
