@@ -251,7 +251,7 @@ async def _try(call):
         await call
 
 
-async def _take_snapshot(host, after_s=0):
+async def take_snapshot(host, after_s=0):
     async def back_up(node):
         return [piece async for piece in node.backup()]
 
@@ -263,7 +263,7 @@ async def _take_snapshot(host, after_s=0):
 
 async def race_snapshots(host):
     hosts = dice().choices(host.cluster.hosts, k=6)
-    await asyncio.gather(*(_take_snapshot(one, dice().uniform(0, 6)) for one in hosts))
+    await asyncio.gather(*(take_snapshot(one, dice().uniform(0, 6)) for one in hosts))
 
 
 async def purge_past(host):
@@ -273,7 +273,7 @@ async def purge_past(host):
     with host.trouble("lags", **{kind: True}), suppress(TimeoutError):
         async with asyncio.timeout(20):
             for _ in range(3):
-                await _take_snapshot(dice().choice(others))
+                await take_snapshot(dice().choice(others))
 
     if dice().random() < 0.6 and await host_at(host.cluster, ["download"]) is host:
         await dice().choice([restart, restart, kill, cut_off, refuse])(host)

@@ -55,6 +55,11 @@ class Lines(SimpleStateMachine):
     def reward(self):
         return self.fee()
 
+    @property
+    def surplus(self):
+        """The points that the fees do not account for, which only careless code has."""
+        return self.points - sum(fee for *_, fee in filter(None, self.lines))
+
     def query(self, query):
         return json.dumps(getattr(self, query.decode() or "lines")).encode()
 

@@ -32,11 +32,25 @@ class NewVersion(Journal):
 
     pairs: tuple
     """The releases that a seed chooses from."""
+    is_careless = False
+    """Whether the common state may be wrong, because a careless rule has made some of it."""
 
     def __init__(self, cluster):
         super().__init__(cluster)
         self.releases = dice().choice(self.pairs)
+        self._surplus = None
+        """That of the common state, once a host has shown it."""
         tell_rebuilds(cluster)
+
+    async def step(self):
+        await super().step()
+
+        with self.sending() as host:
+            service = host.service
+            is_new = service.machine == self.releases[-1]
+            is_settled = not (service.awaits_switch or service.has_conversion)
+            if service.is_serving and is_new and is_settled:
+                await self._check_surplus(host)
 
     # What the operator sees
 
@@ -114,10 +128,14 @@ class NewVersion(Journal):
     async def finish(self):
         await super().finish()
 
-        hosts = self.cluster.hosts
-        points = [await read_on(host, b"points") for host in hosts]
-        Promise.ONE_STATE.check(len({*points}) == 1, f"the points {points}")
-        self.check_points(points[0], [fee for *_, fee in await read_on(hosts[0])])
+        for host in self.cluster.hosts:
+            await self._check_surplus(host)
 
-    def check_points(self, points, fees):
-        Promise.DURABLE.check(points == sum(fees), f"{points} points instead of {sum(fees)}")
+    async def _check_surplus(self, host):
+        surplus = await read_on(host, b"surplus")
+        if self._surplus is None:
+            self._surplus = surplus
+
+        observed = f"a surplus of {surplus} on {host.name}"
+        Promise.ONE_STATE.check(surplus == self._surplus, f"{observed}, not {self._surplus}")
+        Promise.DURABLE.check(surplus == 0 or self.is_careless, observed)
