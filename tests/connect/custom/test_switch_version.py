@@ -111,14 +111,14 @@ def test_a_switch_that_has_timed_out_has_an_unknown_outcome(data, served, monkey
     async def hang(node, version):
         await node.wait_stopped()
 
-    served(Till, data)
+    till = served(Till, data)
+    till.switch_version()  # so that the next request needs no time to connect
     monkeypatch.setattr(Node, "switch_version", hang)
     monkeypatch.setattr("dengine_sm._connect.custom.router._SWITCH_S", 0)
+    monkeypatch.setattr(till._opener.dispatcher().router, "timeout_s", 0.2)
 
-    with closing(connect(Till, data, timeout_s=0.3)) as client:
-        until(lambda: client.status()["ready"])
-        with pytest.raises(ClientError, match="may or may not") as raised:
-            client.switch_version()
+    with pytest.raises(ClientError, match="may or may not") as raised:
+        till.switch_version()
 
     assert not raised.value.outcome_known
 
@@ -157,12 +157,16 @@ def test_a_worker_without_the_old_rules_leaves_an_old_service_running(url, serve
 
 def test_a_worker_without_the_old_rules_takes_a_directory_over_under_load(data, served):
     workers = [served(Till, data) for _ in range(2)]
-    totals = []
+    totals, in_doubt = [], []
 
     def deposit(worker):
         with suppress(UpgradeRequiredError):
             while True:
-                totals.append(int(worker.execute(b"2")))
+                try:
+                    totals.append(int(worker.execute(b"2")))
+                except ClientError as exc:  # the old node has stopped with the command under way
+                    assert "an upgrade has closed it" in str(exc)
+                    in_doubt.append(exc)
 
     with ThreadPoolExecutor() as pool:
         depositing = [pool.submit(deposit, worker) for worker in workers * 2]
@@ -172,8 +176,8 @@ def test_a_worker_without_the_old_rules_takes_a_directory_over_under_load(data, 
             future.result()
 
     assert worker_state(new).node
-    assert sorted(totals) == [*range(1, len(totals) + 1)]
-    assert int(new.execute(b"10")) == len(totals)
+    assert len(set(totals)) == len(totals)
+    assert max(totals) <= int(new.execute(b"10")) <= len(totals) + len(in_doubt)
 
 
 def test_after_a_kill_the_old_code_has_to_run_once(data, served):
