@@ -17,7 +17,7 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import StorageError
 from dengine_sm.files import DirectoryLock, identity_of
 from dengine_sm.node._state.data_directory import DataDirectory
-from dengine_sm.node._versions.refusals import listed
+from dengine_sm.node._versions.refusals import beside_old_hosts, listed
 from dengine_sm.node._versions.versions import Versions
 from dengine_sm.plugins._loader.source import MachineSource
 
@@ -54,12 +54,8 @@ class Start:
         serving = seen.old_for(versions.own) - seen.not_serving
         if not serving:
             return ""
-        return (
-            f"the log has version {seen.log_version!r}, which {versions.own!r} does not list in "
-            f"same_commands_as, and these old hosts serve: {listed(serving, host_names)}. Keep the "
-            "old rules, and list their version. Or stop all old hosts cleanly, and then start the "
-            "new ones. A host that was killed counts for some more seconds"
-        )
+        hosts = listed(serving, host_names)
+        return str(beside_old_hosts(versions.own, seen.log_version, hosts))
 
     def _at_old_entries(self, newest: LogId, version: str) -> str:
         directory, state = self._stored()

@@ -40,15 +40,12 @@ def switch(ask: Ask, version: str, as_json: bool) -> None:
     command times out, repeat it. On a server, it needs the role root.
     """
     from dengine_sm.node._versions.refusals import MissingRulesError
+    from dengine_sm.node._versions.switch_refusal import no_switch
 
     try:
         current = ask(lambda client: client.switch_version(version))
     except MissingRulesError as exc:  # the temporary node could not start
-        raise ClientError(
-            f"{exc.expected!r} does not list the log's version {exc.observed!r} in "
-            "same_commands_as, so it has no switch. Nothing was changed. Stop all old hosts "
-            "cleanly, and then start the new ones",
-            code="INVALID_ARGUMENT",
-        ) from exc
+        refusal = no_switch(str(exc.expected), str(exc.observed))
+        raise ClientError(str(refusal), code="INVALID_ARGUMENT") from exc
 
     print_result(as_json, {"version": current}, current)

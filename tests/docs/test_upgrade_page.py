@@ -36,11 +36,12 @@ def test_the_commands_print_the_steps_of_earlier_manuals() -> None:
 
 @pytest.mark.usefixtures("whole_history")
 def test_the_checkout_gives_the_release_that_it_names() -> None:
-    [(release, commit)] = re.findall(r"go through (\S+): .*`git checkout (\w+)`", UPGRADE)
+    named = dict(re.findall(r"go through ([\d.]+)\S*: .*`git checkout (\w+)`", UPGRADE))
 
-    changelog = git(f"show {commit}:CHANGELOG.md")
+    changelogs = [git(f"show {commit}:CHANGELOG.md") for commit in named.values()]
 
-    assert re.findall(r"(?m)^## (\S+)", changelog)[0] == release
+    newest = [re.findall(r"(?m)^## (\S+)", changelog)[0] for changelog in changelogs]
+    assert newest == [*named] == ["0.16.0", "0.15.0"]
 
 
 @pytest.mark.parametrize("page", [UPGRADE, CHANGELOG], ids=["upgrade", "changelog"])
