@@ -120,6 +120,13 @@ async def require_header(case):
         await require_refused(ConfigError, staging, "the log accepts another search_path")
 
 
+async def leave_old_snapshot(case, folder):
+    """Start version 1 once, unless the restored position is after the upgrade."""
+    with contextlib.suppress(UpgradeRequiredError):
+        async with connect_async(class_of(case, 1), folder).serve():
+            pass
+
+
 async def require_past(case, source, notes):
     """Of a custom machine, version 1 opens the first position, and version 2 the later ones."""
     for number, note in enumerate(notes):
@@ -129,9 +136,8 @@ async def require_past(case, source, notes):
         else:
             folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
             await cli("restore", source, "--until", note["at"], "--target", folder)
-            if number and case in NOT_UPGRADED:
-                async with connect_async(class_of(case, 1), folder).serve():
-                    pass
+            if number:
+                await leave_old_snapshot(case, folder)
             async with connect_async(class_of(case, 2 if number else 1), folder).serve() as past:
                 seen = json.loads(await past.query(b"*"))
         assert seen == note["answer"], f"another state at position {note['at']} of {source}"
