@@ -27,7 +27,7 @@ from billing import Billing
 from named_words import words
 from read_117e0d6 import HISTORY, NOTES, cli
 
-from dengine_sm import NodeBuilder, NodeConfig, connect_async
+from dengine_sm import NodeBuilder, NodeConfig, UpgradeRequiredError, connect_async
 from dengine_sm.config import BackupSection, LogSection, NodeSection
 
 
@@ -60,6 +60,13 @@ async def note_of(case, node):
     return {"at": node.last_applied.index, "answer": answer}
 
 
+async def leave_old_snapshot(name, folder):
+    """Start version 1 once, unless the restored position is after the upgrade."""
+    with contextlib.suppress(UpgradeRequiredError):
+        async with connect_async(words(name, 1), folder).serve():
+            pass
+
+
 async def require_past(case, source, notes):
     """Of the word counter, version 1 opens the first position, and version 2 the later ones."""
     for number, note in enumerate(notes):
@@ -69,7 +76,10 @@ async def require_past(case, source, notes):
         else:
             folder = Path(tempfile.mkdtemp(dir="."), "data").resolve()
             await cli("restore", source, "--until", note["at"], "--target", folder)
-            machine = words(case.split("-")[0], 1 + bool(number))
+            name = case.split("-")[0]
+            if number:
+                await leave_old_snapshot(name, folder)
+            machine = words(name, 1 + bool(number))
             async with connect_async(machine, folder).serve() as past:
                 seen = json.loads(await past.query(b"*"))
         assert seen == note["answer"], f"another state at position {note['at']} of {source}"
