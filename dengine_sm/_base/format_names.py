@@ -165,7 +165,8 @@ def rollback_advice(own: str, newer: str) -> str:
     version = repr(f"{kind}/{int(number) + 1}") if number.isdecimal() else "a new version"
     return (
         f"To roll back, release the code of {own!r} as {version}, with both earlier versions in "
-        f"readable_formats, and a load that also reads the snapshots of {newer!r}"
+        f"readable_formats and same_commands_as. It needs the rules of {newer!r} for that "
+        "version's entries, and a load that also reads its snapshots"
     )
 
 

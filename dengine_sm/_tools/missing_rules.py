@@ -37,7 +37,8 @@ def refusal_of_replay(
             ahead.admit(part, change)
             last = part.last_id
 
-            if ahead.is_own:  # the old code cannot start after an entry that names this code
+            # The old code cannot start after an entry that names this code.
+            if ahead.current == ahead.own:
                 first_refused = None
             elif lacks_rules and last.index > accepted_until:
                 first_refused = first_refused or part.first_index

@@ -283,6 +283,7 @@ def takes_data(command):
 
 def test_the_tables_have_every_command_that_takes_data():
     lines = [f"{line} " for line in (*OF_KEYS, *OF_AN_APPLICATION, *COPYING)]
+    lines.append("switch VERSION")  # it needs a custom machine, so `test_switch.py` has its places
     names = [" ".join(words) for words, one in commands_in(main) if takes_data(one)]
 
     assert [name for name in names if not any(one.startswith(f"{name} ") for one in lines)] == []

@@ -234,7 +234,7 @@ async def test_verify_foretells_the_refusal_beside_an_old_host(url):
         await old.take_snapshot()
 
         assert await verdict(Keeping, url) is None
-        assert "old hosts serve" in await verdict(Charging, url)
+        assert "would stop these hosts" in await verdict(Charging, url)
         assert await is_start_refused(Charging, "new", log=log)
 
 

@@ -108,6 +108,21 @@ async def test_a_stored_state_with_all_old_commands_needs_no_replay(start_one):
     assert await rows(await start_one(wallet(2, Survives.KILL))) == [LARGE]
 
 
+async def test_a_stored_state_of_another_class_needs_a_snapshot_before_the_stop(tmp_path):
+    first = wallet(1, Survives.KILL)
+    renamed = type("Renamed", (wallet(2, Survives.KILL),), {})
+    async with node_of(first, tmp_path) as old:
+        await old.propose(b"5000")
+
+    with pytest.raises(StorageFormatError, match="run 'dengine-sm snapshot' just before that stop"):
+        await node_of(renamed, tmp_path).start()
+
+    async with node_of(first, tmp_path) as old:
+        await old.take_snapshot()
+    async with node_of(renamed, tmp_path) as new:
+        assert await rows(new) == [LARGE]
+
+
 class Lock(SimpleStateMachine):
     snapshot_format = "lock/1"
     free_at_ms = None
@@ -167,7 +182,11 @@ async def test_entries_before_the_version_entry_of_this_code_are_replayed(start_
     assert await rows(await start_one(wallet(2))) == [SMALL]
 
 
-async def test_a_version_entry_of_other_code_allows_no_replay_and_names_that_code(start_one):
+@pytest.mark.parametrize("kept_rules", [[], ["wallet/2"]])
+async def test_a_version_entry_of_other_code_allows_no_replay_and_names_that_code(
+    start_one, kept_rules
+):
+    third = wallet(3, same_commands_as=kept_rules)
     old = await start_one(wallet(1))
     await old.propose(b"1")
     await crash(old)
@@ -176,10 +195,10 @@ async def test_a_version_entry_of_other_code_allows_no_replay_and_names_that_cod
     await crash(tool)
 
     with pytest.raises(StorageFormatError, match="start 'wallet/2' once"):
-        await start_one(wallet(3))
+        await start_one(third)
 
     await (await start_one(wallet(2))).stop()
-    assert await rows(await start_one(wallet(3))) == [SMALL]
+    assert await rows(await start_one(third)) == [SMALL]
 
 
 async def test_an_upgraded_directory_opens_although_its_newest_snapshot_is_damaged(tmp_path):

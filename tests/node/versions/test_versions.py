@@ -86,7 +86,7 @@ async def test_a_whole_replay_gives_each_entry_its_version(tmp_path, is_recovere
         await (await node.open_session()).propose(b"7")
         await node.propose(b"6000")
     shutil.rmtree(tmp_path / "snapshots")
-    third = wallet(3, accepts=by_format, same_commands_as=["wallet/2"])
+    third = wallet(3, accepts=by_format, same_commands_as=["wallet/1", "wallet/2"])
 
     if is_recovered:
         await recover.go_on(node.config, third, from_state=False)
