@@ -20,8 +20,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING
 
+from dengine_sm._base.concurrency.retries import doubled_s
 from dengine_sm._base.concurrency.threads import in_thread
 from dengine_sm._base.format_names import as_declared
+from dengine_sm._base.reporting.progress import WaitLog
 from dengine_sm.contract import SnapshotMetadata
 from dengine_sm.errors import DEngineError, NotRunningError, SnapshotError
 from dengine_sm.log._records import Activity
@@ -40,8 +42,10 @@ if TYPE_CHECKING:
 _POLL_S = 0.5
 _QUICK_POLL_S = 0.01
 _RETRY_S = 10.0
-_BEFORE_REBASE_S = 2.0
-"""How long a host that would have to rebase lets the other hosts publish first."""
+_LONGEST_RETRY_S = 300.0
+"""The pause after a failure doubles up to this, unless another host publishes meanwhile."""
+_HEAD_START_S = 2.0
+"""How long the other hosts let the host that has rebased for the switch publish first."""
 _WITHOUT_REBASE_S = 15.0
 """The same wait for a host that cannot rebase, and would have to publish its state as it is."""
 
@@ -73,6 +77,10 @@ class Conversions:
         self._settling = asyncio.Lock()
         self._has_work = asyncio.Event()
         self._began_s = 0.0
+        self._failures = 0
+        self._retry_at_s = 0.0
+        self._is_rebased = False
+        """Whether the state may become the common one, as far as this node knows."""
         self._is_kept = False
         """Whether the state has to be published without a rebase; see `keep_state`."""
 
@@ -84,6 +92,23 @@ class Conversions:
     def is_pending(self) -> bool:
         """Whether this node's state is a conversion that is not settled yet."""
         return self._exchange.conversion is not None
+
+    @property
+    def has_yet_to_adopt(self) -> bool:
+        """Whether the state is a conversion that another state is going to replace."""
+        return self.is_pending and not (self._is_rebased or self._is_kept)
+
+    def _note_rebased(self, is_rebased: bool) -> None:
+        self._is_rebased = is_rebased
+        self._log.show_conversion(self.has_yet_to_adopt)
+
+    async def _rival(self) -> SnapshotMetadata | None:
+        """Return the newest snapshot of the common state, if another node has published that."""
+        rival = await self._exchange.rival_conversion()
+        if rival is not None:
+            self._is_kept = False
+            self._note_rebased(False)
+        return rival
 
     # The beginning of a conversion
 
@@ -103,6 +128,7 @@ class Conversions:
         self._is_kept = self.is_pending or self._versions.awaits_switch
         if self.is_pending:
             await self._begin_durably(after)
+            self._log.show_conversion(False)
 
     async def _begin_durably(self, after: int) -> bool:
         """Begin a conversion after a log index; return False if a rebuild merely repeats one."""
@@ -116,7 +142,7 @@ class Conversions:
 
     def _begin(self, after: int) -> None:
         self._exchange.begin_conversion(after)
-        self._log.show_conversion(True)
+        self._log.show_conversion(self.has_yet_to_adopt)
         self._began_s = time.monotonic()
         self._has_work.set()
 
@@ -138,33 +164,68 @@ class Conversions:
 
     async def _is_due(self) -> bool:
         """Tell whether `settle` has work now; a temporary node publishes only on request."""
-        rival = await self._exchange.rival_conversion()
-        if rival is not None or not self.is_pending:
+        if await self._rival() is not None or not self.is_pending:
             return True
         if self._snapshotter.turns.log is None or not self._has_own_version:
             return False
-        if await self._newer_base() is None:
-            return True
 
-        wait_s = _BEFORE_REBASE_S if self._can_rebuild else _WITHOUT_REBASE_S
-        return time.monotonic() >= self._began_s + wait_s
+        wait_s = 0.0 if self._is_rebased else _HEAD_START_S
+        if not self._can_rebuild and await self._newer_base() is not None:
+            wait_s = _WITHOUT_REBASE_S
+        return time.monotonic() >= max(self._began_s + wait_s, self._retry_at_s)
+
+    async def settle_at_start(self) -> None:
+        """Settle before this host serves.
+
+        If that fails, the host serves its own conversion, and `run` tries again. But conversions
+        without the old rules need not be equal, so only one host may serve such a state.
+        """
+        turns = self._snapshotter.turns
+        while True:
+            await turns.begin()
+            await self.try_to_settle()
+            if not (await self._may_differ() and await turns.has_other_host()):
+                return
+
+            logger.warning("this host waits for the common state, because another host serves")
+            await turns.leave()
+            await asyncio.sleep(_RETRY_S)
+            while await turns.has_other_host() and not await self._is_due():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
 
     async def adopt_at_start(self) -> None:
-        """Let a starting temporary node adopt the common state, if a host is about to have it."""
-        while self.is_pending:
-            # The hosts are listed before the snapshots, because a host publishes within its turn.
-            is_coming = await self._is_any_host_saving()
-            if await self._exchange.rival_conversion() is not None:
-                await self.settle()
-                return
-            if not is_coming:
-                return
-            await asyncio.sleep(_POLL_S)
+        """Let a starting temporary node adopt the common state, if its own state may differ.
 
-    async def _is_any_host_saving(self) -> bool:
+        It waits only for the hosts that are saving now, because their `save` may keep failing.
+        """
+        wait = WaitLog(logger, "publish the common state")
+        saving = await self._saving_hosts() if await self._may_differ() else set()
+        while saving and await self._rival() is None:
+            wait.waits_for(saving)
+            await asyncio.sleep(_POLL_S)
+            saving &= await self._saving_hosts()
+
+        if await self._rival() is not None:
+            await self.settle()
+
+    async def _may_differ(self) -> bool:
+        """Tell whether the state is a conversion that no host should serve beside another one.
+
+        That is so if there is a common state already, or if `load` was free to draw random values.
+        """
+        if not self.is_pending:
+            return False
+
+        newest = await self._log.newest_published()
+        if newest is None:
+            return False
+        has_common_state = await self._rival() is not None
+        return has_common_state or as_declared(newest.format) not in self._versions.alike
+
+    async def _saving_hosts(self) -> set[str]:
         live = await self._log.other_nodes()
         duties = self._log.duties()
-        return any(duties[node].activity == Activity.SAVES for node in live & duties.keys())
+        return {node for node in live & duties.keys() if duties[node].activity == Activity.SAVES}
 
     @property
     def _has_own_version(self) -> bool:
@@ -187,6 +248,9 @@ class Conversions:
             return False
         except DEngineError as exc:
             logger.warning("this host does not have the common state of its version yet: %s", exc)
+            pause_s = doubled_s(_RETRY_S, self._failures, _LONGEST_RETRY_S)
+            self._retry_at_s = time.monotonic() + pause_s
+            self._failures += 1
             return False
         return True
 
@@ -208,7 +272,8 @@ class Conversions:
         if self._has_work.is_set():
             self._has_work.clear()
             self._is_kept = False
-            self._log.show_conversion(False)
+            self._failures = 0
+            self._note_rebased(False)
             self._note.clear()
 
     @asynccontextmanager
@@ -220,7 +285,7 @@ class Conversions:
     async def _publish(self) -> None:
         """Publish this node's conversion, unless another node has published its own."""
         exchange = self._exchange
-        if await exchange.rival_conversion() is not None or not self._has_own_version:
+        if await self._rival() is not None or not self._has_own_version:
             return
         if (conversion := exchange.conversion) is None:
             return
@@ -234,7 +299,7 @@ class Conversions:
             await self._snapshotter.announce_extra()
             await self._snapshotter.take(is_alone=True)
         except SnapshotError:
-            if await exchange.rival_conversion() is None:
+            if await self._rival() is None:
                 raise
 
         if not self.is_pending:
@@ -245,7 +310,7 @@ class Conversions:
         exchange = self._exchange
         await self._wait_for_votes()
         conversion = exchange.conversion
-        rival = await exchange.rival_conversion()
+        rival = await self._rival()
         if conversion is None or rival is None:
             return
 
@@ -287,13 +352,18 @@ class Conversions:
         """
         async with self._settling, self._turn():
             await self._progress.wait_applied(await self._log.read_barrier())
-            if self._versions.awaits_switch:
-                await self._rebase()
-            yield
+            try:
+                if self._versions.awaits_switch:
+                    await self._rebase()
+                yield
+            finally:
+                if self._versions.awaits_switch:  # an old host may yet publish a later snapshot
+                    self._note_rebased(False)
 
     async def _rebase(self) -> None:
         await self._wait_for_votes()
         if (base := await self._newer_base()) is None:
+            self._note_rebased(True)
             return
 
         if not self._can_rebuild:
@@ -311,6 +381,7 @@ class Conversions:
             *(as_declared(base.format), pause_s),
         )
         await self._wait_for_votes()  # the replay may have answered differently than another host
+        self._note_rebased(True)
 
     async def _newer_base(self) -> SnapshotMetadata | None:
         """Return the snapshot from which this node has to rebase; None if it need not."""

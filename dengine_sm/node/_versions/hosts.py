@@ -36,7 +36,7 @@ class HostVersions:
     not_serving: frozenset[str] = frozenset()
     """The hosts that stop or start."""
     with_conversion: frozenset[str] = frozenset()
-    """The hosts that have yet to publish or adopt the common state after a version entry."""
+    """The hosts that have yet to adopt the common state after a version entry."""
 
     @classmethod
     def of(
@@ -81,8 +81,14 @@ class HostVersions:
 
     @property
     def without_vote(self) -> set[str]:
-        """The hosts that await their switch beside an old host, whose answers count as right."""
-        return {node for node, version in self.awaiting.items() if self.old_for(version)}
+        """The hosts beside which another host's answers count as right.
+
+        Those are the hosts that await their switch beside an old host, and those that have yet to
+        adopt the common state of a serving host.
+        """
+        beside_old = {node for node, version in self.awaiting.items() if self.old_for(version)}
+        with_common_state = self.hosts.keys() - self.not_serving - self.with_conversion
+        return beside_old | self.with_conversion if with_common_state else beside_old
 
     def old_for(self, version: str) -> set[str]:
         """Return the hosts that hold the switch to a version up.

@@ -5,7 +5,6 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 from node.snapshotting_nodes import start as start
-from support.polling import until_async
 from support.virtual_time import VirtualStore
 from support.wallets import Wallet, crash, rows, wallet
 
@@ -56,10 +55,9 @@ async def test_the_published_conversion_replaces_it(start, convert_without_uploa
     lost = await convert_without_upload(machine)
     with patch.object(Conversions, "_adopt", AsyncMock()):  # the kill comes first
         with refused_uploads():
-            winner = await start("b", machine)
             loser = await start("a", machine)
         with refused_uploads(core_of(loser).log.store):
-            await until_async(lambda: not core_of(winner).conversions.is_pending)
+            winner = await start("b", machine)
         await loser.propose(b"1")
         await core_of(loser).snapshotter.take_here(is_interim=True)
         assert (await rows(loser))[:1] == lost != (await rows(winner))[:1]

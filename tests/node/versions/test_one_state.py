@@ -342,6 +342,78 @@ async def test_the_winners_of_a_vote_publish_the_state_that_has_given_their_answ
     assert [await host.query_bytes(b"") for host in hosts] == [b"90"] * 3
 
 
+@pytest.mark.parametrize("canaries", ["b", "bc"])
+@pytest.mark.parametrize("asked", ["upgraded", "b"])
+async def test_hosts_that_have_yet_to_adopt_stop_only_themselves_at_another_answer(
+    start, canaries, asked
+):
+    old = await start("upgraded", WithSilentDeposit)
+    hosts = {name: await start(name, Dearer) for name in canaries}
+    await old.propose(b"silently")
+    await old.stop()
+    hosts["upgraded"] = await start("upgraded", Dearer)
+    for name in canaries:
+        delay_adoption(hosts[name])
+
+    await hosts["upgraded"].switch_version()
+    await hosts[asked].propose(b"1")
+
+    for name in canaries:
+        with pytest.raises(StateDivergenceError, match="had yet to adopt"):
+            await hosts[name].wait_stopped()
+    await hosts["upgraded"].take_snapshot()
+    for name in canaries:
+        hosts[name] = await start(name, Dearer)
+    assert {await host.query_bytes(b"") for host in hosts.values()} == {b"99"}
+
+
+# A new version that cannot save
+
+
+def failing_save(attempts):
+    """Return a `generate_snapshot_data` that fails slowly until `attempts` is emptied."""
+
+    async def save(self, directory, last_included):
+        if self.len() and attempts:
+            attempts.append(last_included)
+            await asyncio.sleep(6)
+            raise ValueError("a bug")
+        return await Wallet.generate_snapshot_data(self, directory, last_included)
+
+    return save
+
+
+async def test_hosts_that_cannot_save_serve_on_retry_ever_less_often_and_delay_no_client(start):
+    attempts = ["broken"]
+    new = careless(generate_snapshot_data=failing_save(attempts))
+    hosts = await roll_out(start, wallet(1), new)
+    await hosts["a"].switch_version()
+    await asyncio.sleep(5)
+
+    async with asyncio.timeout(1):
+        await start("client", new, CLIENT)
+    await asyncio.sleep(200)
+
+    assert 3 < len(attempts) < 20
+    assert [await rows(host) for host in hosts.values()] == [[OLD_ROW] * 3] * 3
+
+
+async def test_only_one_host_serves_a_conversion_that_it_cannot_publish(start):
+    attempts = ["broken"]
+    new = drawing(generate_snapshot_data=failing_save(attempts))
+    old = await start("old", wallet(1))
+    await old.propose(b"1")
+    await old.stop()
+
+    starts = [asyncio.create_task(start(name, new)) for name in "abc"]
+    await asyncio.sleep(60)
+    assert sum(starting.done() for starting in starts) == 1
+
+    attempts.clear()
+    first, *others = [await rows(await starting) for starting in starts]
+    assert others == [first, first]
+
+
 # Machines that are given as instances
 
 

@@ -27,7 +27,6 @@ async def test_no_host_saves_at_a_repeated_entry_of_the_switch(start):
     await asyncio.gather(*(core_of(host).upgrade.switch.switch() for host in hosts))
     await asyncio.sleep(5)
 
-    before_entries = await core_of(hosts[0]).log.version_entries()
-    assert len(before_entries) == 2
-    assert saved_at
-    assert not before_entries.keys() & saved_at
+    command_and_two_entries = 3
+    assert hosts[0].last_applied.index == command_and_two_entries
+    assert {*saved_at} == {command_and_two_entries}
