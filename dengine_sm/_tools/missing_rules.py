@@ -29,7 +29,7 @@ def refusal_of_replay(
         return None
 
     ahead = copy.copy(versions)
-    first_refused = None
+    first_refused: EntryBlock | None = None
     last = LogId.ZERO
     for block in blocks:
         for _, part, change in split_by_version(block):
@@ -41,9 +41,11 @@ def refusal_of_replay(
             if ahead.current == ahead.own:
                 first_refused = None
             elif lacks_rules and last.index > accepted_until:
-                first_refused = first_refused or part.first_index
+                first_refused = first_refused or part
 
-    return None if first_refused is None else ahead.missing_rules(first_refused, last)
+    if first_refused is None:
+        return None
+    return ahead.missing_rules(first_refused.first_index, first_refused.format, last, ahead.current)
 
 
 def advise_old_code(refusal: MissingRulesError, reason: str) -> None:

@@ -98,6 +98,10 @@ class Conversions:
         """Whether the state is a conversion that another state is going to replace."""
         return self.is_pending and not (self._is_rebased or self._is_kept)
 
+    async def is_overtaken(self) -> bool:
+        """Tell whether the state is a conversion, and the common state is already published."""
+        return await self._rival() is not None
+
     def _note_rebased(self, is_rebased: bool) -> None:
         self._is_rebased = is_rebased
         self._log.show_conversion(self.has_yet_to_adopt)
@@ -125,10 +129,11 @@ class Conversions:
         That is for a state that has won a vote, or that `accept_replay_until` has accepted. A
         rebuild might give other answers than that state has given.
         """
-        self._is_kept = self.is_pending or self._versions.awaits_switch
         if self.is_pending:
             await self._begin_durably(after)
-            self._log.show_conversion(False)
+
+        self._is_kept = self.is_pending or self._versions.awaits_switch
+        self._log.show_conversion(False)
 
     async def _begin_durably(self, after: int) -> bool:
         """Begin a conversion after a log index; return False if a rebuild merely repeats one."""
@@ -177,26 +182,31 @@ class Conversions:
     async def settle_at_start(self) -> None:
         """Settle before this host serves.
 
-        If that fails, the host serves its own conversion, and `run` tries again. But conversions
-        without the old rules need not be equal, so only one host may serve such a state.
+        If that fails, the host may serve its own conversion, and `run` tries again.
+
+        Raises:
+            SnapshotError: it would serve another state than a host that is live.
         """
         turns = self._snapshotter.turns
-        while True:
-            await turns.begin()
-            await self.try_to_settle()
-            if not (await self._may_differ() and await turns.has_other_host()):
-                return
+        await turns.begin()
+        await self.try_to_settle()
 
-            logger.warning("this host waits for the common state, because another host serves")
-            await turns.leave()
-            await asyncio.sleep(_RETRY_S)
-            while await turns.has_other_host() and not await self._is_due():  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
+        if await self._would_differ_from_host():
+            await turns.leave()  # so that the last of several hosts with this failure serves
+            raise SnapshotError(
+                f"this host has neither published nor adopted the common state of "
+                f"{self._versions.current!r}, and its own state may differ from that of another "
+                "live host. So its start is refused, and nothing is lost. The hosts' logs say why "
+                "that state is missing. Remove the cause, and start this host again"
+            )
 
     async def adopt_at_start(self) -> None:
         """Let a starting temporary node adopt the common state, if its own state may differ.
 
         It waits only for the hosts that are saving now, because their `save` may keep failing.
+
+        Raises:
+            SnapshotError: the node would serve another state than a host that is live.
         """
         wait = WaitLog(logger, "publish the common state")
         saving = await self._saving_hosts() if await self._may_differ() else set()
@@ -207,6 +217,16 @@ class Conversions:
 
         if await self._rival() is not None:
             await self.settle()
+
+        if await self._would_differ_from_host():
+            raise SnapshotError(
+                f"the hosts have not published the common state of {self._versions.current!r} "
+                "yet, and this client's own state may differ from theirs. Try again, or connect to "
+                "a host's address. 'dengine-sm status' of a host says why a snapshot fails"
+            )
+
+    async def _would_differ_from_host(self) -> bool:
+        return await self._may_differ() and await self._snapshotter.turns.has_other_host()
 
     async def _may_differ(self) -> bool:
         """Tell whether the state is a conversion that no host should serve beside another one.
@@ -219,8 +239,7 @@ class Conversions:
         newest = await self._log.newest_published()
         if newest is None:
             return False
-        has_common_state = await self._rival() is not None
-        return has_common_state or as_declared(newest.format) not in self._versions.alike
+        return await self.is_overtaken() or as_declared(newest.format) not in self._versions.alike
 
     async def _saving_hosts(self) -> set[str]:
         live = await self._log.other_nodes()

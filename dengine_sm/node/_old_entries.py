@@ -69,8 +69,10 @@ class OldEntries:
         self._changes = changes
         self._own_entry = self._custom.versions.entry_to_own(changes)
 
-    async def admit(self, entries: EntryBlock) -> None:
+    async def admit(self, entries: EntryBlock, change: Change | None) -> None:
         """Raise unless this code may replay the next entries, although it lacks their rules.
+
+        `change` is the change of version with which they begin, if any.
 
         Raises:
             SupersededError: a published snapshot has them, and has to replace the state.
@@ -83,10 +85,13 @@ class OldEntries:
             return
 
         versions = self._custom.versions
+        first_index = entries.first_index
+        version = versions.version_after({} if change is None else {first_index - 1: change})
         if last_index > self._manager.accepted_until:
             log_end = self._manager.log.last_log_id
-            raise versions.missing_rules(entries.first_index, log_end, self._changes)
-        self._custom.accept(entries_without_rules(versions.own, entries.first_index))
+            newest = versions.version_after(self._changes)
+            raise versions.missing_rules(first_index, version, log_end, newest)
+        self._custom.accept(entries_without_rules(versions.own, version, first_index))
 
     def _has_served_here(self) -> bool:
         """Tell whether the directory shows the upgrade, for which 0.4.0 has written no entry."""

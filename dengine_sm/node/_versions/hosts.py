@@ -87,7 +87,8 @@ class HostVersions:
         adopt the common state of a serving host.
         """
         beside_old = {node for node, version in self.awaiting.items() if self.old_for(version)}
-        with_common_state = self.hosts.keys() - self.not_serving - self.with_conversion
+        of_log_version = {node for node, one in self.hosts.items() if one == self.log_version}
+        with_common_state = of_log_version - self.not_serving - self.with_conversion
         return beside_old | self.with_conversion if with_common_state else beside_old
 
     def old_for(self, version: str) -> set[str]:

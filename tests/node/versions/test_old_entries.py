@@ -108,17 +108,17 @@ async def test_a_stored_state_with_all_old_commands_needs_no_replay(start_one):
     assert await rows(await start_one(wallet(2, Survives.KILL))) == [LARGE]
 
 
-async def test_a_stored_state_of_another_class_needs_a_snapshot_before_the_stop(tmp_path):
+async def test_a_stored_state_of_another_class_needs_a_snapshot_by_the_old_code(tmp_path):
     first = wallet(1, Survives.KILL)
     renamed = type("Renamed", (wallet(2, Survives.KILL),), {})
     async with node_of(first, tmp_path) as old:
         await old.propose(b"5000")
 
-    with pytest.raises(StorageFormatError, match="run 'dengine-sm snapshot' just before that stop"):
+    with pytest.raises(StorageFormatError, match="'dengine-sm snapshot' on the stopped directory"):
         await node_of(renamed, tmp_path).start()
 
-    async with node_of(first, tmp_path) as old:
-        await old.take_snapshot()
+    async with node_of(first, tmp_path, role=CLIENT) as tool:
+        await tool.take_snapshot()
     async with node_of(renamed, tmp_path) as new:
         assert await rows(new) == [LARGE]
 
@@ -194,7 +194,7 @@ async def test_a_version_entry_of_other_code_allows_no_replay_and_names_that_cod
     await tool.switch_version()
     await crash(tool)
 
-    with pytest.raises(StorageFormatError, match="start 'wallet/2' once"):
+    with pytest.raises(StorageFormatError, match=r"(?s)version 'wallet/1'.*start 'wallet/2' once"):
         await start_one(third)
 
     await (await start_one(wallet(2))).stop()

@@ -23,6 +23,7 @@ from dengine_sm import SnapshotError, StateDivergenceError, Survives
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.node import _conversions
 from dengine_sm.node._internal import core_of
+from dengine_sm.node._versions.hosts import HostVersions
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 in_memory_and_on_disk = pytest.mark.parametrize("survives", [Survives.NOTHING, Survives.KILL])
@@ -367,6 +368,34 @@ async def test_hosts_that_have_yet_to_adopt_stop_only_themselves_at_another_answ
     assert {await host.query_bytes(b"") for host in hosts.values()} == {b"99"}
 
 
+@pytest.mark.parametrize("canaries", ["b", "bc"])
+async def test_the_common_state_also_counts_after_its_host_has_stopped(start, canaries):
+    old = await start("upgraded", WithSilentDeposit)
+    hosts = [await start(name, Dearer) for name in canaries]
+    await old.propose(b"silently")
+    await old.stop()
+    upgraded = await start("upgraded", Dearer)
+    for host in hosts:
+        delay_adoption(host)
+    await upgraded.switch_version()
+    await until_settled(upgraded)
+
+    assert (await upgraded.propose(b"1")).value == b"99"
+    await upgraded.stop()
+
+    for host in hosts:
+        with pytest.raises(StateDivergenceError, match="had yet to adopt"):
+            await host.wait_stopped()
+    for name in "upgraded", *canaries:
+        assert await (await start(name, Dearer)).query_bytes(b"") == b"99"
+
+
+def test_a_host_that_has_yet_to_adopt_keeps_its_vote_beside_the_next_canary():
+    seen = HostVersions("till/2", {"a": "till/3", "b": "till/2"}, with_conversion=frozenset("b"))
+
+    assert seen.without_vote == {"a"}
+
+
 # A new version that cannot save
 
 
@@ -405,13 +434,16 @@ async def test_only_one_host_serves_a_conversion_that_it_cannot_publish(start):
     await old.propose(b"1")
     await old.stop()
 
-    starts = [asyncio.create_task(start(name, new)) for name in "abc"]
-    await asyncio.sleep(60)
-    assert sum(starting.done() for starting in starts) == 1
+    starts = await asyncio.gather(*(start(name, new) for name in "abc"), return_exceptions=True)
+
+    (serving,) = [host for host in starts if not isinstance(host, SnapshotError)]
+    with pytest.raises(SnapshotError, match="connect to a host's address"):
+        await start("client", new, CLIENT)
 
     attempts.clear()
-    first, *others = [await rows(await starting) for starting in starts]
-    assert others == [first, first]
+    await until_settled(serving)
+    assert await rows(await start("d", new)) == await rows(serving)
+    assert await rows(await start("client", new, CLIENT)) == await rows(serving)
 
 
 # Machines that are given as instances
