@@ -44,6 +44,8 @@ _QUICK_POLL_S = 0.01
 _RETRY_S = 10.0
 _LONGEST_RETRY_S = 300.0
 """The pause after a failure doubles up to this, unless another host publishes meanwhile."""
+_ATTEMPTS_AT_START = 3
+"""An outage that has ended meanwhile should refuse no start."""
 _HEAD_START_S = 2.0
 """How long the other hosts let the host that has rebased for the switch publish first."""
 _WITHOUT_REBASE_S = 15.0
@@ -189,16 +191,18 @@ class Conversions:
         """
         turns = self._snapshotter.turns
         await turns.begin()
-        await self.try_to_settle()
+        for _ in range(_ATTEMPTS_AT_START):
+            await self.try_to_settle()
+            if not await self._would_differ_from_host():
+                return
 
-        if await self._would_differ_from_host():
-            await turns.leave()  # so that the last of several hosts with this failure serves
-            raise SnapshotError(
-                f"this host has neither published nor adopted the common state of "
-                f"{self._versions.current!r}, and its own state may differ from that of another "
-                "live host. So its start is refused, and nothing is lost. The hosts' logs say why "
-                "that state is missing. Remove the cause, and start this host again"
-            )
+        await turns.leave()  # so that the last of several hosts with this failure serves
+        raise SnapshotError(
+            "this host has neither published nor adopted the common state of "
+            f"{self._versions.current!r}, and its own state may differ from that of another live "
+            "host. So its start is refused, and nothing is lost. The hosts' logs say why that "
+            "state is missing. Remove the cause, and start this host again"
+        )
 
     async def adopt_at_start(self) -> None:
         """Let a starting temporary node adopt the common state, if its own state may differ.

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import logging
+from unittest.mock import patch
 
 import pytest
 from support.polling import until_async
@@ -17,9 +18,10 @@ from support.upgrades import (
     slow,
     versions_at,
 )
+from support.virtual_time import VirtualStore
 from support.wallets import Wallet, accepted_index, crash, rows, wallet
 
-from dengine_sm import SnapshotError, StateDivergenceError, Survives
+from dengine_sm import CommitLogError, SnapshotError, StateDivergenceError, Survives
 from dengine_sm.errors import StorageFormatError
 from dengine_sm.node import _conversions
 from dengine_sm.node._internal import core_of
@@ -527,6 +529,25 @@ async def test_old_hosts_stop_under_load_and_new_ones_start_at_once(
 
     assert others == [first, first]
     assert len(first) == outcomes["ok"]
+
+
+async def test_a_failed_upload_refuses_no_start_beside_another_host(start):
+    old = await start("old", wallet(1))
+    await old.propose(b"1")
+    await old.stop()
+    write_blob = VirtualStore.write_blob
+    failures = [CommitLogError("unplugged")] * 2
+
+    async def fail_at_first(store, chunks):
+        if failures:
+            raise failures.pop()
+        return await write_blob(store, chunks)
+
+    with patch.object(VirtualStore, "write_blob", fail_at_first):
+        first, second = await asyncio.gather(*(start(name, drawing()) for name in "ab"))
+
+    assert not failures
+    assert await rows(first) == await rows(second)
 
 
 async def test_instances_that_start_at_once_have_one_state(start, tmp_path):
