@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING
 
@@ -35,6 +35,7 @@ from dengine_sm.node._state.custom_parts import CustomParts
 from dengine_sm.node._state.machine_manager import MachineManager, SupersededError
 from dengine_sm.node._state.rebuild import fetch_snapshot
 from dengine_sm.node._state.unpublished_conversion import UnpublishedConversion
+from dengine_sm.node._versions.refusals import no_common_state
 
 if TYPE_CHECKING:
     from dengine_sm.log.shared import SharedLog
@@ -46,6 +47,7 @@ _LONGEST_RETRY_S = 300.0
 """The pause after a failure doubles up to this, unless another host publishes meanwhile."""
 _ATTEMPTS_AT_START = 3
 """An outage that has ended meanwhile should refuse no start."""
+_BETWEEN_ATTEMPTS_S = 1.0
 _HEAD_START_S = 2.0
 """How long the other hosts let the host that has rebased for the switch publish first."""
 _WITHOUT_REBASE_S = 15.0
@@ -187,47 +189,43 @@ class Conversions:
         If that fails, the host may serve its own conversion, and `run` tries again.
 
         Raises:
-            SnapshotError: it would serve another state than a host that is live.
+            NoCommonStateError: it would serve another state than a host that is live.
         """
         turns = self._snapshotter.turns
         await turns.begin()
-        for _ in range(_ATTEMPTS_AT_START):
-            await self.try_to_settle()
-            if not await self._would_differ_from_host():
-                return
-
-        await turns.leave()  # so that the last of several hosts with this failure serves
-        raise SnapshotError(
-            "this host has neither published nor adopted the common state of "
-            f"{self._versions.current!r}, and its own state may differ from that of another live "
-            "host. So its start is refused, and nothing is lost. The hosts' logs say why that "
-            "state is missing. Remove the cause, and start this host again"
-        )
+        if not await self._try_until_servable(self.try_to_settle):
+            await turns.leave()  # so that the last of several hosts with this failure serves
+            raise no_common_state(self._versions.current, is_host=True)
 
     async def adopt_at_start(self) -> None:
         """Let a starting temporary node adopt the common state, if its own state may differ.
 
-        It waits only for the hosts that are saving now, because their `save` may keep failing.
-
         Raises:
-            SnapshotError: the node would serve another state than a host that is live.
+            NoCommonStateError: it would serve another state than a host that is live.
         """
+        if not await self._try_until_servable(self._adopt_after_saves):
+            raise no_common_state(self._versions.current, is_host=False)
+
+    async def _try_until_servable(self, attempt: Callable[[], Awaitable[object]]) -> bool:
+        """Make a few attempts to settle; tell whether the node may serve afterwards."""
+        for _ in range(_ATTEMPTS_AT_START):
+            await attempt()
+            if not await self._would_differ_from_host():
+                return True
+            await asyncio.sleep(_BETWEEN_ATTEMPTS_S)
+        return False
+
+    async def _adopt_after_saves(self) -> None:
+        """Wait only for the hosts that are saving now, because their `save` may keep failing."""
         wait = WaitLog(logger, "publish the common state")
         saving = await self._saving_hosts() if await self._may_differ() else set()
-        while saving and await self._rival() is None:
+        while saving and not await self.is_overtaken():
             wait.waits_for(saving)
             await asyncio.sleep(_POLL_S)
             saving &= await self._saving_hosts()
 
-        if await self._rival() is not None:
+        if await self.is_overtaken():
             await self.settle()
-
-        if await self._would_differ_from_host():
-            raise SnapshotError(
-                f"the hosts have not published the common state of {self._versions.current!r} "
-                "yet, and this client's own state may differ from theirs. Try again, or connect to "
-                "a host's address. 'dengine-sm status' of a host says why a snapshot fails"
-            )
 
     async def _would_differ_from_host(self) -> bool:
         return await self._may_differ() and await self._snapshotter.turns.has_other_host()

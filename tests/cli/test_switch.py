@@ -92,6 +92,16 @@ def test_a_running_directory_keeps_the_version_of_its_node(tmp_path):
 
 
 @pytest.mark.slow
+async def test_the_status_with_code_without_the_old_rules_still_shows_the_versions(host, url):
+    async with host(Till):
+        words = "status", "--json", "--target", url, "--machine", "support.tills:Raised"
+        result = await cli_async(*words)
+
+    assert "lacks the rules" in result.stderr
+    assert json.loads(result.stdout)["shared_log"]["versions"]["hosts"] == {"Till": "till/1"}
+
+
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_wait_for_rejoining_hosts")
 def test_a_refusal_leaves_the_log_to_the_old_code(url):
     deposit(Till, url)

@@ -84,11 +84,11 @@ class HostVersions:
         """The hosts beside which another host's answers count as right.
 
         Those are the hosts that await their switch beside an old host, and those that have yet to
-        adopt the common state of a serving host.
+        adopt the common state of a live host. A host that stops still appends its last checksums.
         """
         beside_old = {node for node, version in self.awaiting.items() if self.old_for(version)}
         of_log_version = {node for node, one in self.hosts.items() if one == self.log_version}
-        with_common_state = of_log_version - self.not_serving - self.with_conversion
+        with_common_state = of_log_version - self.with_conversion
         return beside_old | self.with_conversion if with_common_state else beside_old
 
     def old_for(self, version: str) -> set[str]:
