@@ -10,6 +10,7 @@ from support.browser import page_in_browser
 from support.cli import cli, cli_async
 from support.tills import Till, WithReset
 from support.urls import url as url
+from support.wallets import wallet
 
 from dengine_sm import NodeBuilder, NodeConfig
 from dengine_sm.cli import _exit_codes
@@ -130,23 +131,19 @@ async def test_the_status_page_has_the_command_for_a_switch_that_nothing_holds_u
 
 @pytest.mark.slow
 async def test_the_status_and_its_page_name_a_host_that_has_yet_to_adopt(host, tmp_path):
-    class Unsaved(WithReset):
-        def save(self, path):
-            if self.total:
-                raise OSError("so that no host publishes the common state")
-            super().save(path)
-
-    async with host("old", Till):
+    async with host("old", wallet(1)):
         pass
 
-    async with host("<b>late", Unsaved) as new:
-        await cli_async("switch", "till/2", "--target", new)
-        hosts = {"<b>late": "till/2"}
-        switched = {"log": "till/2", "hosts": hosts, "switch_to": None, "held_up_by": []}
+    second = wallet(2, same_commands_as=["wallet/1"])
+    # A machine that is given as an instance adopts only at its next start.
+    async with host("new", second) as new, host("<b>late", second(tmp_path)):
+        await cli_async("switch", "wallet/2", "--target", new)
+        hosts = {"<b>late": "wallet/2", "new": "wallet/2"}
+        switched = {"log": "wallet/2", "hosts": hosts, "switch_to": None, "held_up_by": []}
         await until_versions(new, {**switched, "yet_to_adopt": ["<b>late"]})
         table = (await cli_async("status", "--target", new)).stdout
         page = await page_in_browser(f"http://{new}/", tmp_path)
 
     assert ["shared_log.versions.yet_to_adopt", "<b>late"] in map(str.split, table.splitlines())
     assert "Hosts have yet to adopt the common state" in page
-    assert "<td>&lt;b&gt;late</td><td>till/2, has yet to adopt the common state</td>" in page
+    assert "<td>&lt;b&gt;late</td><td>wallet/2, has yet to adopt the common state</td>" in page

@@ -45,8 +45,14 @@ def test_neither_an_edit_nor_a_failed_upgrade_changes_the_state(url, tmp_path, m
 
         hosts["b"].close()
         hosts["a"].execute(b"add 1")
-        with pytest.raises(DEngineError, match="a bug of the new release"):
-            serve("c", Broken)
+        with pytest.raises(DEngineError, match="would stop these hosts"):
+            serve("c", Hundreds)
 
+        hosts["a"].close()
+        with pytest.raises(DEngineError, match="a bug of the new release"):
+            serve("d", Broken)
+
+        hosts["a"] = serve("a", Edited)
         assert hosts["a"].execute(b"add 1") == b"24"
+        hosts["a"].close()
         assert serve("b", Hundreds).execute(b"add 1") == b"124"
