@@ -135,8 +135,11 @@ async def test_the_status_and_its_page_name_a_host_that_has_yet_to_adopt(host, t
         pass
 
     second = wallet(2, same_commands_as=["wallet/1"])
+    own = tmp_path / "instance"
+    own.mkdir()
+
     # A machine that is given as an instance adopts only at its next start.
-    async with host("new", second) as new, host("<b>late", second(tmp_path)):
+    async with host("new", second) as new, host("<b>late", second(own)):
         await cli_async("switch", "wallet/2", "--target", new)
         hosts = {"<b>late": "wallet/2", "new": "wallet/2"}
         switched = {"log": "wallet/2", "hosts": hosts, "switch_to": None, "held_up_by": []}
