@@ -371,7 +371,8 @@ async def test_hosts_that_have_yet_to_adopt_stop_only_themselves_at_another_answ
 
 
 @pytest.mark.parametrize("canaries", ["b", "bc"])
-async def test_the_common_state_also_counts_after_its_host_has_stopped(start, canaries):
+@pytest.mark.parametrize("lags", [False, True])
+async def test_the_common_state_also_counts_after_its_host_has_stopped(start, canaries, lags):
     old = await start("upgraded", WithSilentDeposit)
     hosts = [await start(name, Dearer) for name in canaries]
     await old.propose(b"silently")
@@ -382,8 +383,13 @@ async def test_the_common_state_also_counts_after_its_host_has_stopped(start, ca
     await upgraded.switch_version()
     await until_settled(upgraded)
 
+    for host in hosts:
+        core_of(host).log.store.is_deaf = lags
     assert (await upgraded.propose(b"1")).value == b"99"
     await upgraded.stop()
+    await asyncio.sleep(5)  # the stopped host is then no member
+    for host in hosts:
+        core_of(host).log.store.is_deaf = False
 
     for host in hosts:
         with pytest.raises(StateDivergenceError, match="had yet to adopt"):
