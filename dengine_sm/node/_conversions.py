@@ -51,7 +51,7 @@ _BETWEEN_ATTEMPTS_S = 1.0
 _HEAD_START_S = 2.0
 """How long the other hosts let the host that has rebased for the switch publish first."""
 _WITHOUT_REBASE_S = 15.0
-"""The same wait for a host that cannot rebase, and would have to publish its state as it is."""
+"""How long a host that cannot rebase lets the others publish, before it publishes its state."""
 
 logger = logging.getLogger("dengine_sm.node")
 

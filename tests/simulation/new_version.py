@@ -39,7 +39,7 @@ class NewVersion(Journal):
         super().__init__(cluster)
         self.releases = dice().choice(self.pairs)
         self._surplus = None
-        """That of the common state, once a host has shown it."""
+        """The surplus in the common state, once a host has shown it."""
         tell_rebuilds(cluster)
 
     async def step(self):

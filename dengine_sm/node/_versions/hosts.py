@@ -87,7 +87,7 @@ class HostVersions:
         adopt the common state of a live host. A host that stops still appends its last checksums.
         """
         beside_old = {node for node, version in self.awaiting.items() if self.old_for(version)}
-        of_log_version = {node for node, one in self.hosts.items() if one == self.log_version}
+        of_log_version = {node for node in self.hosts if self.hosts[node] == self.log_version}
         with_common_state = of_log_version - self.with_conversion
         return beside_old | self.with_conversion if with_common_state else beside_old
 

@@ -289,7 +289,7 @@ async def test_a_canary_that_cannot_load_the_last_old_snapshot_stops_before_the_
 
 
 class Dearer(Till):
-    """Its author has forgotten the old fee, which the answers show."""
+    """A version 2 that has lost the old rule of silent deposits, which later answers show."""
 
     snapshot_format = "till/2"
     readable_formats = same_commands_as = ("till/1",)
