@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import ContextVar
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any, Protocol
+from wsgiref.handlers import format_date_time
 
 import h11
 
@@ -45,6 +48,16 @@ async def not_found(method: str, path: str, headers: Mapping[str, str], body: by
 
 def _text(status: int, text: str) -> Answer:
     return status, {"content-type": "text/plain; charset=utf-8"}, text.encode() + b"\n"
+
+
+def _dated(fields: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the headers of a response that begins now, with its `Date`."""
+    return [*fields.items(), ("date", _date_at(int(time.time())))]
+
+
+@lru_cache(maxsize=1)
+def _date_at(second: int) -> str:
+    return format_date_time(second)
 
 
 async def _answer(
@@ -124,7 +137,7 @@ class WebCall(Call):
             return
         self._has_begun = True
         headers = [(b":status", b"%d" % status)]
-        headers += [(name.lower().encode(), value.encode()) for name, value in fields.items()]
+        headers += [(name.lower().encode(), value.encode()) for name, value in _dated(fields)]
         self.connection.write(_frames.header_frames(self.id, _frames.header_block(headers), 0))
 
     def _end(self, trailers: bytes) -> None:
@@ -300,8 +313,7 @@ class Http1Connection:
     async def _send(self, method: str, answer: Answer) -> None:
         status, headers, body = answer
         reason = HTTPStatus(status).phrase.encode()
-        fields = list(headers.items())
-        self._write(h11.Response(status_code=status, headers=fields, reason=reason))
+        self._write(h11.Response(status_code=status, headers=_dated(headers), reason=reason))
         if method != "HEAD":
             if isinstance(body, bytes):
                 await self._send_data(body)

@@ -64,7 +64,8 @@ class HttpError(Exception):
     def __init__(self, status: int, kind: str, message: object, **headers: str) -> None:
         self.status = status
         self.headers = headers
-        self.body = {"error": kind, "message": str(message), "fields": {}}
+        self.message = str(message)
+        self.body = {"error": kind, "message": self.message, "fields": {}}
 
 
 @attrs.frozen
@@ -121,6 +122,27 @@ def require_type(headers: Mapping[str, str], expected: str) -> None:
     # of another site would need a CORS preflight.
     if headers.get("content-type", "").partition(";")[0].strip().lower() != expected:
         raise HttpError(415, "UnsupportedMediaType", f"expected Content-Type: {expected}")
+
+
+def refuse_preconditions(headers: Mapping[str, str]) -> None:
+    """Raise an `HttpError` (400) if a request that changes something has a condition on a tag.
+
+    A tag stands for the result of a query, which the request does not name. The status is not 412,
+    because a caller would then read a new tag and retry for ever. RFC 9110 (13.1) has a server
+    ignore the other preconditions here: nothing has a modification date, and a POST has no range.
+    """
+    if "if-match" in headers:
+        name = "If-Match"
+    elif headers.get("if-none-match"):  # an empty list excludes nothing
+        name = "If-None-Match"
+    else:
+        return
+
+    text = (
+        f"{name}: the node cannot evaluate this condition. Leave the header out, and let the "
+        "command or transaction itself compare the expected value; nothing was committed"
+    )
+    raise HttpError(400, "InvalidArguments", text)
 
 
 def http_error(error: Exception) -> HttpError:

@@ -3,6 +3,9 @@
 A *tag* is a digest of the result's bytes, so it is the same on every host and after a restart.
 `If-None-Match` follows RFC 9110, except that a POST gets 304 instead of 412, because a posted query
 changes nothing. `Prefer` follows RFC 7240, by which a preference that is not understood is ignored.
+
+A proxy that compresses a result may add a suffix to its tag, as in `"DIGEST-gzip"`, and pass that
+tag on when the caller sends it back. Any such tag stands for the result with that digest.
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ client of HTTP/2 would have to answer a ping.
 _LONG_BYTES = 256 << 10
 """A result that is longer than this is hashed in a thread, not on the event loop."""
 _LISTED_TAG = re.compile(r'(?:W/)?("[^"]*")|([^\s,"]+)')
+_SUFFIXED_TAG = re.compile(r'"([0-9a-f]+)[^0-9A-Za-z].*"')
 _QUOTED = r'"(?:[^"\\]|\\.)*+"?'
 _PREFERENCE = re.compile(rf'(?:[^,"]|{_QUOTED})++')
 _SECONDS = re.compile(r'("?)([0-9]+)\1')
@@ -45,18 +49,35 @@ class _Tagged:
 class _KnownTags:
     """The tags of the results that the caller already has."""
 
+    sent: frozenset[str]
     tags: frozenset[str]
+    """The tags in `sent`, without the suffixes of proxies."""
     has_wildcard: bool
 
     @classmethod
     def of(cls, if_none_match: str) -> _KnownTags:
         """Parse the header. A tag counts even if it is weak, or if a shell has taken its quotes."""
         listed = _LISTED_TAG.findall(if_none_match)
-        tags = frozenset(quoted or f'"{bare}"' for quoted, bare in listed)
-        return cls(tags, has_wildcard=any(bare == "*" for _, bare in listed))
+        sent = frozenset(quoted or f'"{bare}"' for quoted, bare in listed)
+        tags = frozenset(map(_without_suffix, sent))
+        return cls(sent, tags, has_wildcard=any(bare == "*" for _, bare in listed))
 
     def __contains__(self, tag: str) -> bool:
         return self.has_wildcard or tag in self.tags
+
+    def for_not_modified(self, tag: str) -> str:
+        """Return the tag for a 304, so that it reaches the caller as that of the 200 did.
+
+        Apache's mod_deflate adds its suffix only to an answer with a body. Its mod_brotli also adds
+        one to a 304, so a suffix that the node repeated would grow with every wait.
+        """
+        deflated = tag.removesuffix('"') + '-gzip"'
+        return deflated if deflated in self.sent else tag
+
+
+def _without_suffix(tag: str) -> str:
+    suffixed = _SUFFIXED_TAG.fullmatch(tag)
+    return f'"{suffixed[1]}"' if suffixed else tag
 
 
 def _wait_in(prefer: str) -> int | None:
@@ -110,6 +131,7 @@ class Waits:
             fields["preference-applied"] = f"wait={wait_s}"
 
         if latest.tag in known:
+            fields["etag"] = known.for_not_modified(latest.tag)
             return 304, fields, b""
         return 200, BYTES | fields, latest.result
 

@@ -78,6 +78,7 @@ async def send(address, path, *headers, method="GET"):
 
     head, *parts = events
     fields = {name.decode(): value.decode() for name, value in head.headers}
+    del fields["date"]  # otherwise equal answers would differ from one second to the next
     return Response(head.status_code, fields, b"".join(part.data for part in parts))
 
 
@@ -248,6 +249,8 @@ async def test_if_none_match_is_a_list_of_strong_or_weak_tags(note):
         ('"a,*,b"',): 200,
         (tag.upper(),): 200,
         (tag[:-2] + '"',): 200,
+        (tag[:-2] + '-gzip"',): 200,
+        (tag[:-1] + '0"',): 200,
         ("",): 200,
         ('"',): 200,
     }
@@ -257,6 +260,34 @@ async def test_if_none_match_is_a_list_of_strong_or_weak_tags(note):
 
         assert (observed.status, observed.headers["etag"]) == (status, tag), lines
         assert "preference-applied" not in observed.headers
+
+
+@pytest.mark.parametrize(
+    ("sent", "answered"),
+    [
+        ('"{}-gzip"', '"{}-gzip"'),
+        ('"other-gzip", W/"{}-gzip"', '"{}-gzip"'),
+        ("{}-gzip", '"{}-gzip"'),
+        ('"{}-br"', '"{}"'),  # Apache adds this suffix to a 304 itself
+        ('"{}-br-gzip"', '"{}"'),
+        ('"{}-zstd"', '"{}"'),
+        ('"{}--gzip"', '"{}"'),
+        ('"{};gzip"', '"{}"'),
+    ],
+)
+async def test_a_tag_that_a_proxy_has_changed_stands_for_its_result(note, sent, answered):
+    digest = TAG_OF_NOTHING.strip('"')
+    known = ("If-None-Match", sent.format(digest))
+    waiting = asyncio.create_task(note.ask(known, WAIT))
+    await until_async(note.count_waits)
+
+    skip_time(100)
+    unchanged = await waiting
+    await note.write("news")
+    changed = await note.ask(known, WAIT)
+
+    assert (unchanged.status, unchanged.headers["etag"]) == (304, answered.format(digest))
+    assert (changed.status, changed.body) == (200, b"news")
 
 
 async def test_the_first_wait_among_the_preferences_counts(note):
@@ -409,5 +440,6 @@ async def test_curl_waits_over_http2(note, ending):
 
     expected = {"change": b"HTTP/2 200", "time": b"HTTP/2 304", "kill": b"", "stop": b"HTTP/2 503"}
     assert output[:10] == expected[ending]
+    assert (b"\r\ndate: " in output) == (ending != "kill")
     assert output.endswith(b"news") == (ending == "change")
     await until_async(lambda: note.count_watches() == 0, timeout_s=30)

@@ -20,6 +20,7 @@ from dengine_sm._rpc.etcd import SERVICES
 from dengine_sm.kv._commands import TOO_DEEP
 from dengine_sm.server._etcd._large_responses import convert_answer
 from dengine_sm.server._etcd._services import VERSION
+from dengine_sm.server._http import HttpError, refuse_preconditions
 from dengine_sm.server._key_value.quota import Space
 
 _PATHS = {
@@ -47,6 +48,12 @@ _PATHS = {
     ),
 }
 """The gateway's paths for each service, in the order of the service's calls in the .proto file."""
+_READING_CALLS = {
+    *("Range", "Watch", "LeaseTimeToLive", "LeaseLeases", "MemberList", "Leader", "Observe"),
+    *("Status", "Hash", "HashKV", "Snapshot"),
+    *("AuthStatus", "Authenticate", "UserGet", "UserList", "RoleGet", "RoleList"),
+}
+"""The calls that change nothing, whatever their request."""
 _ALARMS = {1: "NOSPACE", 2: "CORRUPT"}
 _PREFIXES = ("/v3/", "/v3beta/", "/v3alpha/")
 _HTTP_STATUSES = {
@@ -159,6 +166,12 @@ class Gateway:
             return _refuse(RpcError(Status.NOT_FOUND, "Not Found"))
         if method != "POST":
             return 405, {"allow": "POST"}, b"expected POST\n"
+
+        if called.name not in _READING_CALLS:
+            try:
+                refuse_preconditions(headers)
+            except HttpError as exc:
+                return _refuse(RpcError(Status.INVALID_ARGUMENT, exc.message))
 
         full_path = f"/{called.containing_service.full_name}/{called.name}"
         if required := headers.get("grpc-metadata-hasleader"):
