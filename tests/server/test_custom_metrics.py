@@ -7,6 +7,7 @@ import numbers
 import re
 import sqlite3
 import threading
+from collections import Counter
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -24,6 +25,7 @@ from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of
 
 from dengine_sm import CorruptionError, PluginError, Rejected, SimpleStateMachine, connect
+from dengine_sm._adapters.gauges import gauges_in
 from dengine_sm.client import Client
 from dengine_sm.contract import SupportsMetrics
 from dengine_sm.log.shared import SharedLog
@@ -164,6 +166,12 @@ class Complex64(Float32):
     """Like NumPy's, it is no `complex`, and `float` would take its real part."""
 
 
+async def test_a_name_may_resemble_those_of_prometheus(tmp_path):
+    returned = {"scrape_pages": 1, "uptime": 2, "alerts": 3, "ALERTS_OPEN": 4}
+    async with node_of(variant(Plain, prometheus_metrics=lambda _: returned), tmp_path) as node:
+        assert await gauges(node) == returned
+
+
 async def test_any_real_number_is_served(tmp_path, caplog):
     returned = {
         Name.READY: True,
@@ -193,6 +201,25 @@ async def test_any_real_number_is_served(tmp_path, caplog):
         ("dengine_sm_up", 0, "belongs to the node"),
         ("process_open_fds", 1, "belongs to the node"),
         ("up", 1, "or to Prometheus"),
+        ("scrape_duration_seconds", 1, "or to Prometheus"),
+        ("scrape_sample_limit", [({"site": "a"}, 1)], "or to Prometheus"),
+        ("ALERTS_FOR_STATE", 1, "or to Prometheus"),
+        ("jobs", {"mail": 1}, "observed dict; a gauge with labels is a list"),
+        ("jobs", ({"queue": "a"}, 1), "'jobs': expected pairs"),
+        ("jobs", [("mail", 1)], "expected pairs"),
+        ("jobs", [({"queue": "a"}, 1), ({"queue": "b"}, None)], "observed NoneType"),
+        ("jobs", [({"job": "a"}, 1)], "the label 'job' belongs to Prometheus"),
+        ("jobs", [({"instance": "a"}, 1)], "the label 'instance' belongs"),
+        ("jobs", [({"__name__": "up"}, 1)], "the label '__name__' belongs"),
+        ("jobs", [({"a:b": "a"}, 1)], "'a:b': expected a label's name"),
+        ("jobs", [({"a\n": "a"}, 1)], "expected a label's name"),
+        ("jobs", [({1: "a"}, 1)], "each label's name as a str, observed int"),
+        ("jobs", [({"queue": 7}, 1)], "the label 'queue' as a str, observed int"),
+        ("jobs", [({"queue": "\udc80"}, 1)], "that UTF-8 can encode"),
+        ("jobs", [({"queue": "a" * 1001}, 1)], "at most 1000 characters, observed 1001"),
+        ("jobs", [({f"a{n}": "a" for n in range(33)}, 1)], "at most 32 labels, observed 33"),
+        ("jobs", [({"a": "1", "b": "2"}, 1), ({"b": "2", "a": "1"}, 2)], "two series have"),
+        ("jobs", [({"queue": ""}, 1), ({}, 2)], "two series have"),
         ("jobs", "3", "'jobs': expected a real number, observed str"),
         ("jobs", None, "observed NoneType"),
         ("jobs", Complex64(), "observed Complex64"),
@@ -310,6 +337,87 @@ async def test_a_stopped_node_has_no_gauges(tmp_path, caplog):
 
     assert await gauges(node) == {}
     assert not warnings_in(caplog)
+
+
+# Labels
+
+
+MARKUP = 'a "b"\\n} 1\nup{c=\x1b[2J, größe'
+LABELLED = {
+    "jobs": [({"queue": MARKUP, "state": Name.READY}, 2), ({"queue": ""}, 0.5)],
+    "jobs_lost": [],
+    "jobs_ready": 3,
+}
+
+
+@pytest.mark.parametrize("base", [Subclass, Twenty])
+async def test_a_server_and_the_command_line_show_labels_as_text(base, tmp_path, caplog):
+    machine = variant(base, prometheus_metrics=lambda _: LABELLED)
+    async with node_of(machine, tmp_path) as node, NodeServer(node) as server:
+        text = await http(server, "/metrics")
+        printed = await cli_async("status", "--target", server.address)
+        as_json = await cli_async("status", "--target", server.address, "--json")
+
+    escaped = r"a \"b\"\\n} 1\nup{c="
+    assert f'\njobs{{queue="{escaped}\x1b[2J, größe",state="jobs_ready"}} 2.0\n' in text
+    assert re.findall(r"(?m)^gauges.jobs +(.*)", printed.stdout) == [
+        f'{{queue="{escaped}\\u001b[2J, größe",state="jobs_ready"}} 2',
+        '{queue=""} 0.5',
+    ]
+    assert json.loads(as_json.stdout)["gauges"] == {
+        "jobs": [
+            {"labels": {"queue": MARKUP, "state": "jobs_ready"}, "value": 2},
+            {"labels": {"queue": ""}, "value": 0.5},
+        ],
+        "jobs_lost": [],
+        "jobs_ready": 3,
+    }
+    assert not warnings_in(caplog)
+
+
+def test_every_worker_shows_the_labels(tmp_path, monkeypatch):
+    monkeypatch.setattr(Subclass, "prometheus_metrics", lambda _: LABELLED)
+    with connect(Subclass, tmp_path).serve() as primary, connect(Subclass, tmp_path) as other:
+        for worker in primary, other:
+            registry = CollectorRegistry()
+            registry.register(worker.collector())
+
+            assert registry.get_sample_value("jobs", {"queue": MARKUP, "state": "jobs_ready"}) == 2
+
+
+@pytest.mark.parametrize(
+    ("sizes", "served"),
+    [
+        ({"a": 999, "b": 1}, {"a": 999, "b": 1}),
+        ({"a": 1000, "b": 1}, {"b": 1}),
+        ({"a": 600, "b": 500, "c": 400}, {"b": 500, "c": 400}),
+        ({"a": 200_000, "b": 1000}, {"b": 1000}),
+    ],
+)
+async def test_too_many_series_cost_the_largest_gauge_whole(sizes, served, tmp_path, caplog):
+    pairs = [({"id": str(number)}, 1) for number in range(1000)] * 200
+    returned = {name: pairs[:size] for name, size in sizes.items()}
+    async with node_of(variant(Plain, prometheus_metrics=lambda _: returned), tmp_path) as node:
+        observed = Counter(series.partition("{")[0] for series in await gauges(node))
+
+    assert observed == served
+    assert ("'a': expected at most 1000 series" in caplog.text) == (sizes != served)
+
+
+async def test_a_later_command_does_not_change_the_returned_labels(tmp_path, monkeypatch):
+    labels = {"queue": "mail"}
+    pairs = [[labels, 1]]
+
+    def check_after_a_change(returned):
+        labels["queue"] = "other"
+        pairs[0][1] = 2
+        pairs.clear()
+        return gauges_in(returned)
+
+    monkeypatch.setattr("dengine_sm.node._reads.gauges.gauges_in", check_after_a_change)
+    machine = variant(Plain, prometheus_metrics=lambda _: {"jobs": pairs})
+    async with node_of(machine, tmp_path) as node:
+        assert await gauges(node) == {'jobs{queue="mail"}': 1}
 
 
 # The loader

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
 from functools import wraps
 
+from dengine_sm._adapters.gauges import detached
 from dengine_sm._adapters.simple.overrides import has_method
 from dengine_sm._adapters.simple.runner import Runner
 from dengine_sm._base.signatures import attribute, mismatches
@@ -35,6 +35,5 @@ def offered_metrics(runner: Runner) -> dict[str, object]:
 
 
 def _copied_metrics(machine: SupportsMetrics) -> object:
-    # The mapping may be a part of the state, which only the machine's thread may read.
-    returned: object = machine.prometheus_metrics()
-    return dict(returned) if isinstance(returned, Mapping) else returned
+    # The result may be a part of the state, which only the machine's thread may read.
+    return detached(machine.prometheus_metrics())

@@ -1,11 +1,11 @@
-"""Checks that `prometheus_metrics` changes nothing, and returns valid names and numbers."""
+"""Checks that `prometheus_metrics` changes nothing, and returns valid gauges."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from dengine_sm._adapters.capabilities import Capabilities, is_reproducible
-from dengine_sm._adapters.gauges import MOST_GAUGES, gauges_in
+from dengine_sm._adapters.gauges import MOST_GAUGES, MOST_SERIES, gauges_in
 from dengine_sm.conformance._harness.findings import Sides
 from dengine_sm.conformance._harness.skips import not_bound
 from dengine_sm.conformance._subject.driver import Driver
@@ -29,7 +29,8 @@ def check_gauges(trial: Trial) -> None:
     if not trial.findings:
         _from_another_thread(trial)
     if not trial.findings:
-        with trial.case(large_sample(trial, MOST_GAUGES + 100)) as case:
+        items = max(MOST_GAUGES, MOST_SERIES) + 100
+        with trial.case(large_sample(trial, items)) as case:
             _expect_valid(case, case.open(is_noted=False, applied=case.chunks))
 
 

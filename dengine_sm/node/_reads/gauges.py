@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine
 from typing import Any, Literal, TypeAlias
 
 from dengine_sm._adapters.capabilities import Capabilities
-from dengine_sm._adapters.gauges import Gauges, gauges_in
+from dengine_sm._adapters.gauges import Gauges, SeriesByGauge, gauges_in
 from dengine_sm._base.reporting.short_traceback import one_line
 from dengine_sm._base.reporting.source_lines import raised_at
 from dengine_sm.contract import ReadConsistency
@@ -41,10 +41,10 @@ class GaugeReader:
         self._manager = manager
         self._reads = reads
         self._spawn = spawn
-        self._asking: asyncio.Task[Mapping[str, float]] | None = None
+        self._asking: asyncio.Task[SeriesByGauge] | None = None
         self._warned_at_s: dict[_Trouble, float] = {}
 
-    async def read(self) -> Mapping[str, float]:
+    async def read(self) -> SeriesByGauge:
         """Return the valid gauges of this host's state, or none if they do not come in time."""
         state = self._manager.in_use
         if state is None or state.can.prometheus_metrics is None:
@@ -63,7 +63,7 @@ class GaugeReader:
             return {}
         return {} if asking.cancelled() else asking.result()
 
-    async def _ask(self) -> Mapping[str, float]:
+    async def _ask(self) -> SeriesByGauge:
         # No error may leave this task, because it would stop the node.
         try:
             gauges = await self._reads.run(ReadConsistency.EVENTUAL, _gauges_of, is_query=True)
@@ -77,7 +77,7 @@ class GaugeReader:
             first, *others = gauges.problems
             more = f" (and {len(others)} more)" if others else ""
             self._warn("faulty", f"breaks READ-6: {first}{more}")
-        return gauges.numbers
+        return gauges.series
 
     def _warn(self, trouble: _Trouble, text: str) -> None:
         now_s = asyncio.get_running_loop().time()
