@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from dengine_sm._base.reporting import import_output
 from dengine_sm._base.system import probes
+from dengine_sm._base.system.first_process import obey_sigterm
 
 _OBJECTS_AT_START = 100_000
 """The number of new objects before the first garbage collection; a short command has fewer."""
@@ -21,6 +22,8 @@ def main() -> None:
     If a running process can answer this command line, its answer is printed instead. That saves the
     time of importing the commands.
     """
+    obey_sigterm()
+
     if answer := probes.ask(sys.argv[1:]):
         # If the output is closed, the command runs after all, and reports that error.
         with suppress(OSError):

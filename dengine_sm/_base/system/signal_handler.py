@@ -14,6 +14,8 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from types import FrameType
 
+from dengine_sm._base.system.first_process import is_default
+
 
 class _Handler:
     """Replaces a signal's handler, and calls the earlier handler first.
@@ -33,7 +35,7 @@ class _Handler:
             self.instead_of_default()
             return
 
-        if callable(self.earlier):
+        if callable(self.earlier) and not is_default(self.earlier):
             self.earlier(number, frame)
         # Only the first signal is passed on, because a second exit would interrupt the first.
         if self.listeners and not self._has_told:
@@ -76,7 +78,7 @@ def listening_to(number: signal.Signals, listener: Callable[[int], object]) -> I
 def replace_default_of_sigterm(action: Callable[[], None]) -> None:
     """Have SIGTERM call `action`, if it has its default action. Call this in the main thread."""
     handler = _handler_of(signal.SIGTERM)
-    if handler.earlier != signal.SIG_DFL:
+    if not is_default(handler.earlier):
         return
 
     _reset_in_forks()

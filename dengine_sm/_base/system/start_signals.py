@@ -17,8 +17,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, TypeAlias
 
+from dengine_sm._base.system.first_process import TERMINATED
 from dengine_sm._base.system.signal_handler import listening_to
-from dengine_sm._base.system.termination import TERMINATED
 
 _POLL_S = 0.1
 _CANCEL_S = 0.2

@@ -33,13 +33,12 @@ import attrs
 
 from dengine_sm._base.concurrency.greenlets import call_in_main_greenlet
 from dengine_sm._base.concurrency.loop_guard import running_loop
+from dengine_sm._base.system.first_process import TERMINATED
 from dengine_sm._base.system.signal_handler import (
     replace_default_of_sigterm,
     restore_default_of_sigterm,
 )
 
-TERMINATED = 128 + signal.SIGTERM
-"""The exit code that a shell reports for a process that SIGTERM has ended."""
 _GRACE_S = 5.0
 """How long the program has to leave its `with` blocks.
 

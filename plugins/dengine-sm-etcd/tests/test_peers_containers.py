@@ -118,7 +118,7 @@ def test_a_keeper_that_is_the_first_process_ends_at_sigterm_while_it_starts(peer
     [keeper] = psutil.Process(container.pid).children()
     keeper.terminate()
 
-    assert container.wait() == 0
+    assert container.wait() == 143
     os.close(held)
 
 

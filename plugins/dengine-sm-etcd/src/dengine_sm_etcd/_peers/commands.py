@@ -146,11 +146,6 @@ def member(url: str) -> None:
     It ends with an error if the settings or the directory's file PEERS are wrong. If the member has
     to wait or its data is damaged, the keeper logs the remedy, and stays to show it.
     """
-    # Linux drops a signal for which a container's first process has no handler. The keeper replaces
-    # this handler with its own before it starts a member.
-    if os.getpid() == 1:
-        signal.signal(signal.SIGTERM, lambda _number, _frame: os._exit(0))
-
     options = log_options("peers", url)
 
     from dengine_sm_etcd._peers.keeper import run_supervised
