@@ -17,6 +17,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from dengine_sm._base.concurrency.greenlets import is_patched, stay_in
 from dengine_sm._base.concurrency.handoff import Handoff, result_of
+from dengine_sm._base.concurrency.own_threads import claim
 from dengine_sm._base.concurrency.threads import start_in_empty_context
 from dengine_sm._base.reporting.short_traceback import one_line
 from dengine_sm.errors import CorruptionError, NotRunningError, StorageError
@@ -107,6 +108,7 @@ class MachineThread:
         self._thread = threading.Thread(
             target=self._serve, args=[self._calls], name="dengine-sm-machine", daemon=True
         )
+        claim(self._thread)
         start_in_empty_context(self._thread)
         self.is_started = True
 

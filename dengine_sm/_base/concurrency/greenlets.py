@@ -105,17 +105,6 @@ class _Raised:
         self.error = error
 
 
-def leave_other_greenlets() -> None:
-    """In a forked child, never run the parent's other greenlets; without gevent, do nothing.
-
-    They would go on with their requests at the child's first wait. Only the parent's hub knows
-    them, so the child gets a new hub.
-    """
-    if is_patched():
-        hubs = sys.modules["gevent.hub"]
-        hubs.set_hub(hubs.Hub(default=False))
-
-
 def stay_in(pid: int) -> None:
     """Return at once in the process `pid`, and block forever in a forked child.
 

@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from dengine_sm._base.concurrency.greenlets import stay_in
 from dengine_sm._base.concurrency.loop_guard import wait_quietly
 from dengine_sm._base.concurrency.overload.shed import LIMIT
+from dengine_sm._base.concurrency.own_threads import claim
 from dengine_sm._base.reporting.library_errors import raise_catchable
 from dengine_sm._base.system.shortage import free_reserve
 
@@ -148,6 +149,7 @@ class Worker:
     def _add_thread(self) -> None:
         pid = os.getpid()
         thread = threading.Thread(target=self._serve, args=[pid], name=self._name, daemon=True)
+        claim(thread)
         try:
             start_in_empty_context(thread)
             stay_in(pid)  # under gevent, other greenlets have run meanwhile

@@ -22,6 +22,7 @@ from functools import partial
 from itertools import chain, zip_longest
 from typing import TypeVar
 
+from dengine_sm._base.concurrency.own_threads import claim
 from dengine_sm._base.concurrency.threads import start_in_empty_context
 
 T = TypeVar("T")
@@ -46,6 +47,7 @@ class _Lookup:
         self._pid = os.getpid()
         self._expires_s = math.inf
         thread = threading.Thread(target=self._run, args=[name], name="dengine-sm-dns", daemon=True)
+        claim(thread)
         try:
             start_in_empty_context(thread)
         except RuntimeError:  # Python 3.12 starts no thread at exit

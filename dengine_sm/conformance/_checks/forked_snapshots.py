@@ -19,6 +19,7 @@ from dengine_sm.conformance._subject.objects import changed, objects_of
 from dengine_sm.conformance._subject.trial import Case, Trial
 from dengine_sm.contract import ApplyResult, Entry, SnapshotMetadata
 from dengine_sm.node._snapshots.child import Child, ChildFailedError
+from dengine_sm.node._snapshots.thread_locals import ThreadLocals
 from dengine_sm.snapshots import checksum_of
 
 _DECLARED = "with has_forkable_state"
@@ -99,7 +100,7 @@ def _save_in_child(
 
         try:
             driver.note("the node forks a child")
-            runner.thread.call(partial(child.fork, save))
+            runner.thread.call(partial(child.fork, save, ThreadLocals()))
             results = driver.apply_all(chunks)
 
             driver.note("save(path) in that child")

@@ -1,37 +1,46 @@
-"""The child of a snapshot in whole programs: a killed one, a limited one, gevent and gunicorn."""
+"""Which whole programs fork for a snapshot, and what the child leaves alone."""
 
+import json
 import os
 import signal
 import socket
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
 import pytest
+from cli.log_urls import any_url, no_wait  # noqa: F401 - fixtures
 from node.forkable_counters import Counter, Gate
-from support.gunicorn_service import Service
+from support.cli import cli
+from support.peers import local_peers
 from support.polling import until
-from support.ports import free_port
+from support.postgres import postgres_dsn  # noqa: F401 - a fixture
 
 from dengine_sm import connect
 
-pytestmark = [pytest.mark.slow, pytest.mark.newest_python, pytest.mark.free_threaded]
+pytestmark = pytest.mark.slow
 
 BY_ITSELF = "by itself, while commands wait"
 PREAMBLE = """
-import logging, os, sys, time
+import contextvars, gc, os, tempfile, threading, time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from node.forkable_counters import Counter, Gate
-from dengine_sm import connect
+from node.forkable_counters import Counter
 
-logging.basicConfig()
+def temporary_directory():
+    return tempfile.TemporaryDirectory(dir=".", prefix="temporary")
 
-def take_snapshot(db):
-    dispatcher = db._dispatcher()
-    dispatcher.run(dispatcher.worker.node.take_snapshot(), 100)
+class Plugin(Counter):
+    pass
 """
+
+
+def on_each_python(test):
+    for mark in pytest.mark.every_python, pytest.mark.newest_python, pytest.mark.free_threaded:
+        test = mark(test)
+    return test
 
 
 @pytest.fixture(autouse=True)
@@ -43,21 +52,55 @@ def gate(tmp_path, monkeypatch):
     return Gate()
 
 
-def command_of(program, first=""):
-    Path("program.py").write_text(first + PREAMBLE + program)
-    return [sys.executable, "-W", "always::DeprecationWarning", "program.py"]
+@pytest.fixture
+def url(postgres_dsn):  # noqa: F811 - the fixture
+    return postgres_dsn
 
 
-def run(program, first=""):
-    done = subprocess.run(
-        command_of(program, first), capture_output=True, text=True, timeout=100, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done
+class Served:
+    def __init__(self, process):
+        self.process = process
+        ready = process.stdout.readline()
+        assert ready, errors()
+        self.address = json.loads(ready)["listen"]
+
+    def add(self):
+        with connect(Counter, self.address) as db:
+            db.execute(b"add")
+
+    def add_and_save(self):
+        self.add()
+        cli("snapshot", "--target", self.address)
+
+
+@contextmanager
+def served(plugin="", *options, target="./data"):
+    """Run the class `Plugin` of this source under `dengine-sm run`."""
+    Path("plugin.py").write_text(PREAMBLE + plugin)
+    tool = [sys.executable, "-W", "always::DeprecationWarning", "-m", "dengine_sm.cli"]
+    words = ["run", "--target", target, "--machine", "plugin:Plugin", "--listen", "127.0.0.1:0"]
+    command = [*tool, *words, "--json", "--log-level", "warning", *options]
+
+    with (
+        Path("errors").open("w") as stderr,
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr) as process,
+    ):
+        try:
+            yield Served(process)
+        finally:
+            process.kill()
+
+
+def errors():
+    return Path("errors").read_text()
 
 
 def saved():
     return [file.read_bytes() for file in sorted(Path("data").glob("snapshots/*[0-9]/state"))]
+
+
+def temporary_directories():
+    return len([*Path().glob("temporary*")])
 
 
 def has_ended(pid):
@@ -66,206 +109,190 @@ def has_ended(pid):
     return True
 
 
-@pytest.mark.every_python
-def test_the_child_of_a_killed_parent_dies_and_keeps_no_lock_or_port(gate):
-    port = free_port()
-    program = f"""
-import socket
-listener = socket.create_server(("127.0.0.1", {port}))
-with connect(Counter, "./data").serve() as db:
-    db.execute_many([b"add"] * 5)
-    take_snapshot(db)
-"""
+@contextmanager
+def held_child(node, gate):
+    """Yield the id of a child that is about to save."""
     gate.close()
-    with subprocess.Popen(command_of(program)) as parent:
+    command = [sys.executable, "-m", "dengine_sm.cli", "snapshot", "--target", node.address]
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as asking:
         try:
-            until(lambda: gate.child() or parent.poll() is not None)
-            child = gate.child()
-            os.kill(child, signal.SIGSTOP)
+            until(gate.child)
+            yield gate.child()
         finally:
-            parent.kill()
-
-    socket.create_server(("127.0.0.1", port)).close()
-    until(lambda: has_ended(child))
-    gate.open()
-    with connect(Counter, "./data").serve() as db:
-        assert db.query(b"") == b"5"
+            asking.kill()
 
 
-@pytest.mark.every_python
-def test_a_program_that_exits_saves_in_a_child_without_a_warning(gate):
-    done = run("""
-db = connect(Counter, "./data")
-db.serve()
-db.execute_many([b"add"] * 5)
-take_snapshot(db)
-db.execute(b"add")
-print("printed once")
-""")
+@on_each_python
+def test_run_serves_while_its_child_saves_and_a_stop_ends_the_child(gate):
+    Path("backup").mkdir()
+    with served("", "--backup", "./backup") as node:
+        node.add()
+        with held_child(node, gate) as child:
+            node.add()
+            node.process.terminate()
 
-    assert (done.stdout, done.stderr) == ("printed once\n", "")
-    assert saved()[-1] == b"6"
+            assert node.process.wait() == 0
+
+    assert not psutil.pid_exists(child)
+    assert gate.child() == child
+    assert saved()[-1] == b"2"
+    assert BY_ITSELF not in errors()
+    assert "DeprecationWarning" not in errors()
+
+
+def test_the_threads_of_a_log_on_a_server_allow_a_fork(gate, any_url):  # noqa: F811 - the fixture
+    with served(target=any_url) as node:
+        node.add_and_save()
+
     assert gate.child()
+    assert BY_ITSELF not in errors()
 
 
-@pytest.mark.every_python
+def test_the_threads_of_peers_allow_a_fork(gate, tmp_path):
+    with local_peers(tmp_path / "peers") as peers:
+        peers.init()
+        peers.start(1, 2)
+        with served(target=peers.url(0)) as node:
+            node.add_and_save()
+
+    assert gate.child()
+    assert BY_ITSELF not in errors()
+
+
+FOREIGN_THREADS = {
+    "started at the import": (
+        "'dengine-sm-flusher'",
+        "threading.Thread(target=time.sleep, args=[999], name='dengine-sm-flusher').start()",
+    ),
+    "started by a command": (
+        "'jobs_0'",
+        """
+pool = ThreadPoolExecutor(1, "jobs")
+
+class Plugin(Counter):
+    def apply(self, command):
+        if command == b"add":
+            return pool.submit(super().apply, command).result()
+""",
+    ),
+    "unknown to threading": (
+        "'number ",
+        "import _thread; _thread.start_new_thread(lambda: time.sleep(999), ())",
+    ),
+}
+
+
+@on_each_python
+@pytest.mark.parametrize(("name", "plugin"), FOREIGN_THREADS.values(), ids=FOREIGN_THREADS)
+def test_beside_a_foreign_thread_the_node_saves_by_itself_and_names_it_once(gate, name, plugin):
+    with served(plugin) as node:
+        node.add_and_save()
+        node.add_and_save()
+
+    assert saved() == [b"1", b"2"]
+    assert gate.child() is None
+    assert errors().count(BY_ITSELF) == 1
+    assert f"because the process has the thread {name}" in errors()
+
+
+def test_the_node_forks_again_once_a_foreign_thread_has_ended(gate):
+    plugin = """
+has_worked = threading.Event()
+thread = threading.Thread(target=has_worked.wait)
+thread.start()
+
+class Plugin(Counter):
+    def apply(self, command):
+        if super().apply(command) == b"2":
+            has_worked.set()
+            thread.join()
+"""
+    with served(plugin) as node:
+        node.add_and_save()
+        assert gate.child() is None
+
+        node.add_and_save()
+        assert gate.child()
+
+
+@on_each_python
+def test_the_child_of_a_killed_parent_dies_and_keeps_no_lock_or_port(gate):
+    with served() as node:
+        node.add()
+        with held_child(node, gate) as child:
+            os.kill(child, signal.SIGSTOP)
+            node.process.kill()
+
+    host, _, port = node.address.partition(":")
+    socket.create_server((host, int(port))).close()
+    until(lambda: has_ended(child))
+    with connect(Counter, "./data").serve() as db:
+        assert db.query(b"") == b"1"
+
+
+@on_each_python
 def test_a_limit_on_memory_that_only_the_child_reaches_loses_nothing():
-    done = run("""
+    plugin = """
 import resource
 
-class Limited(Counter):
+class Plugin(Counter):
     def in_child(self):
         assert Path("/proc/self/oom_score_adj").read_text() == "1000\\n"
         resource.setrlimit(resource.RLIMIT_AS, (1, 1))
         bytearray(1 << 30)
+"""
+    with served(plugin) as node:
+        node.add_and_save()
 
-with connect(Limited, "./data").serve() as db:
-    db.execute_many([b"add"] * 5)
-""")
-
-    assert f"{BY_ITSELF}, because its child has failed: " in done.stderr
-    assert "MemoryError" in done.stderr
-    assert saved() == [b"5"]
+    assert f"{BY_ITSELF}, because its child has failed: " in errors()
+    assert "MemoryError" in errors()
+    assert saved() == [b"1"]
 
 
-@pytest.mark.every_python
+def test_the_shipped_unit_outlasts_a_child_that_is_killed_for_memory():
+    unit = Path(__file__).parents[3] / "deploy/dengine-sm.service"
+
+    assert "OOMPolicy=continue" in unit.read_text().splitlines()
+
+
+@on_each_python
 def test_the_child_finalizes_nothing_of_its_parent(gate):
-    done = run("""
-import gc, tempfile, threading
-from concurrent.futures import ThreadPoolExecutor
-
+    plugin = """
 class Local(threading.local):
     pass
 
 local, derived = threading.local(), Local()
-
-def write_without_flush():
-    local.file = open("of-a-thread", "w")
-    local.file.write("once")
-    derived.directory = tempfile.TemporaryDirectory(dir=".", prefix="temporary")
-
-def leave_garbage():
-    cycle = [tempfile.TemporaryDirectory(dir=".", prefix="temporary")]
-    cycle.append(cycle)
+local.directory = temporary_directory()
+derived.directory = temporary_directory()
+variable = contextvars.ContextVar("variable")
+variable.set(temporary_directory())
+gc.freeze()
 
 def start_a_collection():
     [[] for _ in range(100_000)]
 
-with ThreadPoolExecutor(1) as thread, connect(Counter, "./data").serve() as db:
-    thread.submit(write_without_flush).result()
-    db.execute(b"add")
+os.register_at_fork(after_in_child=start_a_collection)
 
-    gc.set_threshold(50_000)
-    gc.collect()
-    leave_garbage()
-    os.register_at_fork(after_in_child=start_a_collection)
-    take_snapshot(db)
-
-    thread.submit(lambda: local.file.close()).result()
-    print(Path("of-a-thread").read_text(), len([*Path().glob("temporary*")]), gc.isenabled())
-""")
-
-    assert (done.stdout, done.stderr) == ("once 2 True\n", "")
-    assert gate.child()
-
-
-def test_under_the_command_run_a_child_finalizes_no_local_value_of_a_thread(gate):
-    Path("plugin.py").write_text("""
-import tempfile, threading
-from node.forkable_counters import Counter
-
-local = threading.local()
-local.directory = tempfile.TemporaryDirectory(dir=".", prefix="temporary")
-""")
-    tool = [sys.executable, "-m", "dengine_sm.cli"]
-    address = f"127.0.0.1:{free_port()}"
-    command = [
-        *tool,
-        "run",
-        "--target",
-        "./data",
-        "--machine",
-        "plugin:Counter",
-        "--listen",
-        address,
-    ]
-
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
-        try:
-            assert server.stdout.readline().startswith(b"ready")
-            with connect(Counter, address) as db:
-                db.execute(b"add")
-            subprocess.run([*tool, "snapshot", "--target", address], check=True, timeout=100)
-
-            assert gate.child()
-            assert [*Path().glob("temporary*")]
-        finally:
-            server.terminate()
-
-
-def test_under_gevent_no_other_greenlet_runs_in_the_child():
-    pytest.importorskip("gevent")
-    program = """
-import gevent
-
-def note_process():
-    while True:
-        Path(f"ran-in-{os.getpid()}").touch()
-        time.sleep(0.001)
-
-gevent.spawn(note_process)
-gate = Gate()
-with connect(Counter, "./data").serve() as db:
-    db.execute_many([b"add"] * 5)
-    gate.close()
-    taking = gevent.spawn(take_snapshot, db)
-    while not gate.child():
-        time.sleep(0.01)
-    db.execute_many([b"add"] * 5)
-    gate.open()
-    taking.get()
+class Plugin(Counter):
+    def apply(self, command):
+        if command == b"add":
+            gc.set_threshold(50_000)
+            gc.collect()
+            cycle = [temporary_directory()]
+            cycle.append(cycle)
 """
-    done = run(program, first="from gevent import monkey; monkey.patch_all()")
+    with served(plugin) as node:
+        node.add_and_save()
 
-    assert BY_ITSELF not in done.stderr
-    assert saved() == [b"5", b"10"]
-    assert len([*Path().glob("ran-in-*")]) == 1
+        assert gate.child()
+        assert temporary_directories() == 4
 
 
-APPLICATION = """
-import threading
-db = connect(Counter, "./data")
-
-def application(environ, start_response):
-    if environ["PATH_INFO"] == "/add":
-        db.serve()
+def test_a_users_process_forks_neither_while_it_serves_nor_at_its_stop(gate):
+    with connect(Counter, "./data").serve() as db:
         db.execute(b"add")
-    if environ["PATH_INFO"] == "/snapshot":
-        threading.Thread(target=take_snapshot, args=[db]).start()
-    start_response("200 OK", [])
-    return [b"%d" % os.getpid()]
-"""
+        cli("snapshot", "--target", "./data")
+        db.execute(b"add")
 
-
-@pytest.mark.parametrize("options", ["--preload", "--worker-class gevent"])
-def test_a_worker_of_gunicorn_answers_while_its_child_saves(gate, options):
-    pytest.importorskip("gunicorn")
-    pytest.importorskip("gevent")
-    Path("program.py").write_text(PREAMBLE + APPLICATION)
-
-    with Service(f"{sys.executable} -m gunicorn {options} program:application") as service:
-        service.start()
-        until(lambda: service.ask("/worker"))
-        worker = service.ask("/add")
-        gate.close()
-        service.ask("/snapshot")
-        until(gate.child)
-
-        assert service.ask("/add") == worker
-        gate.open()
-        until(lambda: saved() == [b"1"])
-        assert psutil.Process(worker).children() == []
-
-        os.kill(worker, signal.SIGTERM)
-        until(lambda: saved() == [b"1", b"2"])
-        assert BY_ITSELF not in service.output
+    assert saved() == [b"1", b"2"]
+    assert gate.child() is None

@@ -1,14 +1,17 @@
-"""A machine with `has_forkable_state` is saved and tested in a child, or else by its node."""
+"""A machine with `has_forkable_state` is saved and tested in a child, or else by its node.
+
+These nodes fork in pytest's process; `test_forked_processes.py` has the rules for a real one.
+"""
 
 import asyncio
 import errno
 import json
 import logging
 import os
-import posix
 import shutil
 import signal
 import threading
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import psutil
@@ -27,7 +30,8 @@ from support.wallets import crash, node_of, wallet
 
 from dengine_sm import PluginError, SimpleStateMachine, SnapshotError, StorageError
 from dengine_sm.log.shared import SharedLog
-from dengine_sm.node._internal import core_of
+from dengine_sm.node._internal import core_of, machine_of
+from dengine_sm.node._role import Purpose, Role
 from dengine_sm.node._snapshots import child, forked
 from dengine_sm.snapshots import SnapshotStore
 
@@ -44,6 +48,7 @@ class Subclass(Counter, SimpleStateMachine):
 @pytest.fixture(autouse=True)
 def gate(tmp_path, monkeypatch):
     monkeypatch.setenv("GATE", str(tmp_path))
+    monkeypatch.setattr(forked, "foreign_thread", lambda: "")  # pytest has threads
     earlier = psutil.Process().children()
     yield Gate()
     assert [one for one in psutil.Process().children() if one not in earlier] == []
@@ -52,6 +57,18 @@ def gate(tmp_path, monkeypatch):
 def host_of(machine, root, name="a"):
     log = SharedLog(root / name / "log", Unsynced(root / "log.db"), timeout_s=30)
     return node_of(machine, root / name, log)
+
+
+async def start_forking(node):
+    await node.start()
+    core_of(node).snapshotter.forks.begin(machine_of(node))
+
+
+@asynccontextmanager
+async def forking(node):
+    await start_forking(node)
+    async with node:
+        yield node
 
 
 def saved_in(directory):
@@ -69,7 +86,7 @@ async def held_at(gate, work):
 @pytest.mark.parametrize("machine", [Counter, Subclass, InSqlite])
 async def test_commands_go_on_and_stay_out_of_the_snapshot(tmp_path, gate, caplog, machine):
     node = node_of(machine, tmp_path / "a")
-    await node.start()
+    await start_forking(node)
     await node.propose_many(FIVE)
 
     taking = await held_at(gate, node.take_snapshot())
@@ -91,8 +108,9 @@ async def test_nothing_forks_without_the_declaration_and_the_bytes_are_equal(tmp
 
     files = []
     for machine in Undeclared, Counter:
-        async with node_of(machine, tmp_path / machine.__name__) as node:
+        async with forking(node_of(machine, tmp_path / machine.__name__)) as node:
             await node.propose_many(FIVE)
+            await node.take_snapshot()
 
         assert (gate.child() is not None) == machine.has_forkable_state
         paths = sorted((tmp_path / machine.__name__).glob("snapshots/*/*"))
@@ -103,7 +121,7 @@ async def test_nothing_forks_without_the_declaration_and_the_bytes_are_equal(tmp
 
 async def test_a_snapshot_for_a_backup_is_saved_in_a_child(tmp_path, gate):
     (tmp_path / "backup").mkdir()
-    async with node_of(Counter, tmp_path / "a") as node:
+    async with forking(node_of(Counter, tmp_path / "a")) as node:
         await node.propose_many(FIVE)
 
         taken = await core_of(node).snapshotter.take_into(SnapshotStore(tmp_path / "backup"))
@@ -116,9 +134,8 @@ async def test_a_snapshot_for_a_backup_is_saved_in_a_child(tmp_path, gate):
 async def test_the_node_saves_once_by_itself_after_a_killed_child(
     tmp_path, gate, caplog, is_shared
 ):
-    async with (
-        host_of(Counter, tmp_path) if is_shared else node_of(Counter, tmp_path / "a") as node
-    ):
+    node = host_of(Counter, tmp_path) if is_shared else node_of(Counter, tmp_path / "a")
+    async with forking(node):
         await node.propose_many(FIVE)
         taking = await held_at(gate, node.take_snapshot())
         await node.propose_many(FIVE)
@@ -140,7 +157,7 @@ async def test_the_node_saves_once_by_itself_after_a_killed_child(
 
 
 async def test_a_new_host_loads_what_a_child_has_saved(tmp_path, gate):
-    async with host_of(Counter, tmp_path) as first:
+    async with forking(host_of(Counter, tmp_path)) as first:
         await first.propose_many(FIVE)
         taking = await held_at(gate, first.take_snapshot())
         await first.propose_many(FIVE)
@@ -164,7 +181,7 @@ async def test_an_old_host_serves_while_it_saves_for_a_backup_by_new_code(
     async def back_up():
         return [piece async for piece in new.backup()]
 
-    async with host_of(Counter, tmp_path) as old, host_of(Upgraded, tmp_path, "b") as new:
+    async with forking(host_of(Counter, tmp_path)) as old, host_of(Upgraded, tmp_path, "b") as new:
         await old.propose_many(FIVE)
         backup = await held_at(gate, back_up())
         await old.propose_many(FIVE)
@@ -179,23 +196,58 @@ async def test_an_old_host_serves_while_it_saves_for_a_backup_by_new_code(
     assert (BY_ITSELF in caplog.text) == is_killed
 
 
-async def test_a_child_that_waits_for_another_threads_lock_is_replaced(
-    tmp_path, monkeypatch, caplog
+async def test_a_child_that_hangs_is_replaced_and_is_the_last_until_a_restart(
+    tmp_path, gate, monkeypatch, caplog
 ):
-    lock = threading.Lock()
-
-    class TakesLock(Counter):
+    class Hangs(Counter):
         def in_child(self):
-            lock.acquire()
+            if self.count == 5:
+                threading.Event().wait()
+            super().in_child()
 
-    monkeypatch.setattr(child, "_STUCK_S", 0.1)
-    async with node_of(TakesLock, tmp_path / "a") as node:
-        await node.propose_many(FIVE)
-        with lock:
+    node = node_of(Hangs, tmp_path / "a")
+    with monkeypatch.context() as patch:
+        patch.setattr(child, "_STUCK_S", 0.1)
+        async with forking(node):
+            for _ in range(2):
+                await node.propose_many(FIVE)
+                await node.take_snapshot()
+
+    assert saved_in(tmp_path / "a") == [b"5", b"10"]
+    assert gate.child() is None
+    assert caplog.text.count(BY_ITSELF) == 1
+    assert "its child has made no progress for 0.1 s. It forks no more" in caplog.text
+
+    async with forking(node):
+        await node.propose(b"add")
+        await node.take_snapshot()
+
+    assert gate.child()
+
+
+@pytest.mark.parametrize(
+    ("is_forkable", "role", "slow_s", "expected"),
+    [
+        (True, Role(), 0, 1),
+        (True, Role(), 1000, 0),
+        (False, Role(), 0, 0),
+        (True, Role(owns_process=True), 0, 0),
+        (True, Role(purpose=Purpose.TEMPORARY), 0, 0),
+    ],
+)
+async def test_a_users_process_does_not_fork_and_names_the_remedy_once(
+    tmp_path, gate, monkeypatch, caplog, is_forkable, role, slow_s, expected
+):
+    monkeypatch.setattr(forked, "_SLOW_SAVE_S", slow_s)
+    machine = type("Machine", (Counter,), {"has_forkable_state": is_forkable})
+
+    async with node_of(machine, tmp_path / "a", role=role) as node:
+        for _ in range(2):
+            await node.propose_many(FIVE)
             await node.take_snapshot()
 
-    assert saved_in(tmp_path / "a") == [b"5"]
-    assert f"{BY_ITSELF}its child has made no progress for 0.1 s" in caplog.text
+    assert gate.child() is None
+    assert caplog.text.count("let 'dengine-sm run' serve, and connect to its address") == expected
 
 
 def without_memory():
@@ -205,7 +257,7 @@ def without_memory():
 @pytest.mark.parametrize(
     ("machine", "patch", "reason"),
     [
-        (Counter, (posix, "fork", without_memory), "the fork has failed: [Errno 12]"),
+        (Counter, (os, "fork", without_memory), "the fork has failed: [Errno 12]"),
         (Counter, (forked, "IS_LINUX", False), "only Linux has a safe fork"),
         (WithLateFile, None, "it keeps the file 'rows'"),
     ],
@@ -216,35 +268,35 @@ async def test_the_node_says_why_it_does_not_fork(
     if patch:
         monkeypatch.setattr(*patch)
 
-    async with node_of(machine, tmp_path / "a") as node:
+    async with forking(node_of(machine, tmp_path / "a")) as node:
         await node.propose_many(FIVE)
+        await node.take_snapshot()
 
     assert saved_in(tmp_path / "a") == [b"5"]
     assert gate.child() is None
     assert BY_ITSELF + reason in caplog.text
 
 
-async def test_a_stop_ends_the_child_and_saves_in_another(tmp_path, gate):
-    node = node_of(Counter, tmp_path / "a")
-    await node.start()
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_stop_ends_the_child_and_saves_without_one(tmp_path, gate, caplog, is_shared):
+    node = host_of(Counter, tmp_path) if is_shared else node_of(Counter, tmp_path / "a")
+    await start_forking(node)
     await node.propose_many(FIVE)
     taking = await held_at(gate, node.take_snapshot())
-    first = gate.child()
+    only_child = gate.child()
     await node.propose_many(FIVE)
 
-    stopping = asyncio.ensure_future(node.stop())
-    await until_async(lambda: core_of(node).progress.is_stopping)
-    gate.open()
-    await stopping
+    await node.stop()
     await asyncio.gather(taking, return_exceptions=True)
 
-    assert saved_in(tmp_path / "a")[-1] == b"10"
-    assert gate.child() != first
+    assert {*saved_in(tmp_path / "a")} == {b"10"}
+    assert gate.child() == only_child
+    assert BY_ITSELF not in caplog.text
 
 
 async def test_a_failed_node_kills_its_child_and_leaves_no_files(tmp_path, gate):
     node = node_of(Counter, tmp_path / "a")
-    await node.start()
+    await start_forking(node)
     await node.propose_many(FIVE)
     taking = await held_at(gate, node.take_snapshot())
 
@@ -266,7 +318,7 @@ async def test_the_child_keeps_no_descriptor_and_frees_no_number(tmp_path, gate)
                     self.in_child()
                 file.write(self.query(b""))
 
-    async with node_of(Logs, tmp_path / "a") as node:
+    async with forking(node_of(Logs, tmp_path / "a")) as node:
         await node.propose_many(FIVE)
         taking = await held_at(gate, node.take_snapshot())
         targets = targets_of(gate.child())
@@ -286,7 +338,7 @@ def targets_of(pid):
 async def test_the_child_runs_no_signal_handler(tmp_path, gate, caplog):
     earlier = signal.signal(signal.SIGUSR1, lambda *_: (tmp_path / "handled").touch())
     try:
-        async with node_of(Counter, tmp_path / "a") as node:
+        async with forking(node_of(Counter, tmp_path / "a")) as node:
             await node.propose_many(FIVE)
             taking = await held_at(gate, node.take_snapshot())
             for number in signal.SIGUSR1, signal.SIGTERM, signal.SIGINT:
@@ -301,10 +353,10 @@ async def test_the_child_runs_no_signal_handler(tmp_path, gate, caplog):
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_a_program_may_ignore_sigchld(tmp_path, gate, caplog, is_killed):
+async def test_the_process_may_ignore_sigchld(tmp_path, gate, caplog, is_killed):
     earlier = signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     try:
-        async with node_of(Counter, tmp_path / "a") as node:
+        async with forking(node_of(Counter, tmp_path / "a")) as node:
             await node.propose_many(FIVE)
             taking = await held_at(gate, node.take_snapshot())
             if is_killed:
@@ -317,23 +369,6 @@ async def test_a_program_may_ignore_sigchld(tmp_path, gate, caplog, is_killed):
 
     assert saved_in(tmp_path / "a") == [b"5"]
     assert (f"{BY_ITSELF}its child has died" in caplog.text) == is_killed
-
-
-async def test_a_program_may_reap_the_child(tmp_path, gate, caplog):
-    def reap(pid):
-        with pytest.raises(ChildProcessError):  # the node may be faster
-            os.waitpid(pid, 0)
-            os.waitpid(pid, 0)
-
-    async with node_of(Counter, tmp_path / "a") as node:
-        await node.propose_many(FIVE)
-        taking = await held_at(gate, node.take_snapshot())
-        reaping = asyncio.ensure_future(asyncio.to_thread(reap, gate.child()))
-        gate.open()
-        await asyncio.gather(taking, reaping)
-
-    assert saved_in(tmp_path / "a") == [b"5"]
-    assert BY_ITSELF not in caplog.text
 
 
 class Forgets(Counter):
@@ -377,7 +412,7 @@ async def test_a_problem_is_reported_as_without_a_child(tmp_path, machine, expec
     problems = []
     for is_forkable in False, True:
         declared = type("Machine", (machine,), {"has_forkable_state": is_forkable})
-        async with node_of(declared, tmp_path / "a") as node:
+        async with forking(node_of(declared, tmp_path / "a")) as node:
             await node.propose_many(FIVE)
             with pytest.raises((SnapshotError, StorageError)):
                 await node.take_snapshot()
@@ -409,8 +444,9 @@ async def test_instances_that_share_their_state_are_noticed(tmp_path, gate, capl
         def load(self, path):
             commands[:] = [b"add"] * int(path.read_bytes())
 
-    async with node_of(Shares, tmp_path / "a") as node:
+    async with forking(node_of(Shares, tmp_path / "a")) as node:
         await node.propose_many(FIVE)
+        await node.take_snapshot()
 
     assert gate.child()
     assert saved_in(tmp_path / "a") == [b"5"]
@@ -418,10 +454,11 @@ async def test_instances_that_share_their_state_are_noticed(tmp_path, gate, capl
 
 
 async def test_without_room_for_the_test_the_childs_snapshot_is_kept(tmp_path, monkeypatch, caplog):
-    async with node_of(Counter, tmp_path / "a") as node:
+    async with forking(node_of(Counter, tmp_path / "a")) as node:
         await node.propose_many(FIVE)
         usage = shutil.disk_usage(tmp_path)._replace(free=1 << 20)
         monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+        await node.take_snapshot()
 
     assert saved_in(tmp_path / "a") == [b"5"]
     assert "install, because the disk has no room for a second state" in caplog.text
