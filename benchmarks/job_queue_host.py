@@ -14,7 +14,7 @@ from benchmarks.custom_machine import in_threads
 from dengine_sm import CustomConnection, connect
 
 sys.path.append(str(Path(__file__).parents[1] / "examples/dengine-sm-queue"))
-from dengine_sm_queue import Counts, JobQueueV2, QueueClient
+from dengine_sm_queue import Counts, JobQueueV3, QueueClient
 from dengine_sm_queue.machine import CLOCK_MARGIN_MS
 from dengine_sm_queue.messages import Claim, Enqueue
 
@@ -77,5 +77,5 @@ def answer_requests(pipe: Pipe, connection: CustomConnection) -> None:
 
 
 def serve_ours(pipe: Pipe, url: str) -> None:
-    with connect(JobQueueV2, url) as connection, connection.serve():
+    with connect(JobQueueV3, url) as connection, connection.serve():
         answer_requests(pipe, connection)

@@ -19,7 +19,7 @@ from typing import Any
 
 from pysyncobj import SyncObj, SyncObjConf, SyncObjException, replicated
 
-from benchmarks.job_queue_host import JobQueueV2, answer_requests
+from benchmarks.job_queue_host import JobQueueV3, answer_requests
 
 _LOST_S = 5
 """A call may get no answer when the leader changes."""
@@ -31,7 +31,7 @@ def _now_ms() -> int:
     return time.monotonic_ns() // 1_000_000
 
 
-class _Queue(JobQueueV2):
+class _Queue(JobQueueV3):
     entry: Any = None  # a plain attribute, so that PySyncObj does not pay for our property
 
 

@@ -1,4 +1,4 @@
-"""Breaks the cluster of the example queue, and upgrades it to its second version meanwhile.
+"""Breaks the cluster of the example queue, and upgrades it to its third version meanwhile.
 
     python tests/cluster/queue_faults.py --log peers --seconds 300
 
@@ -29,8 +29,7 @@ from dengine_sm import ClientError, ResultLostError, connect
 from dengine_sm.client import Client
 
 sys.path.append(str(Path(__file__).parents[2] / "examples/dengine-sm-queue"))
-from dengine_sm_queue import Counts, JobQueueV2, QueueClient
-from dengine_sm_queue.machine import JobQueue
+from dengine_sm_queue import Counts, JobQueueV2, JobQueueV3, QueueClient
 
 LEASE_MS = 1000
 _ROUNDING_MS = 2
@@ -61,18 +60,22 @@ class Told:
     """By the job's id, how many acknowledgements have succeeded."""
     refused_after_ms: list = attrs.field(factory=list)
     """For each refused acknowledgement, the longest time that its lease can have lasted."""
+    empty_retries: list = attrs.field(factory=list)
+    """The claims that got null after an attempt in doubt, which may have leased a job."""
 
 
 class AnyNode:
     """The connection of one client. It sends each attempt to a random node, and counts them."""
 
-    def __init__(self, connections, seen, rng):
+    def __init__(self, connections, seen, told, rng):
         self._connections = connections
         self._seen = seen
+        self._told = told
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._command = None
+        self._is_in_doubt = False
         self.sent_s = 0.0
         """When the first attempt of the latest command began."""
 
@@ -86,14 +89,20 @@ class AnyNode:
 
         if command != self._command:
             self._command = command
+            self._is_in_doubt = False
             self.sent_s = time.monotonic()
 
         node = self._rng.choice(NODES)
         try:
             answer = self._connections[node].execute(command)
         except (ClientError, ResultLostError) as exc:
-            self._seen.unknown += isinstance(exc, ResultLostError) or not exc.outcome_known
+            may_have_run = isinstance(exc, ResultLostError) or not exc.outcome_known
+            self._seen.unknown += may_have_run
+            self._is_in_doubt |= may_have_run
             raise
+
+        if self._is_in_doubt and answer == b"null":
+            self._told.empty_retries.append(command)
         self._loop.call_soon_threadsafe(self._seen.acknowledged, node)
         return answer
 
@@ -140,7 +149,7 @@ async def work(connection, rng, told):
 
 
 class Upgrade:
-    """Restarts the nodes with the second version, one at a time."""
+    """Restarts the nodes with the third version, one at a time."""
 
     def __init__(self, cluster):
         self._cluster = cluster
@@ -151,7 +160,7 @@ class Upgrade:
         """How often an old node has stopped, because the others switched while it was away."""
 
         for node in NODES:
-            self._nodes.arguments[node] = ["--machine", "dengine_sm_queue.machine:JobQueue"]
+            self._nodes.arguments[node] = ["--machine", "dengine_sm_queue:JobQueueV2"]
             self._nodes.environments[node] = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
 
     def _install(self):
@@ -160,7 +169,7 @@ class Upgrade:
         # Only the last host is hasty. An earlier one would take a frozen old host for upgraded.
         is_hasty = not self._old and not self._cluster.given.full_grace
         module = "hasty_queue" if is_hasty else "dengine_sm_queue"
-        self._nodes.arguments[node] = ["--machine", f"{module}:JobQueueV2"]
+        self._nodes.arguments[node] = ["--machine", f"{module}:JobQueueV3"]
         return node
 
     async def next_node(self, _hold=None):
@@ -186,14 +195,14 @@ class Upgrade:
         await until_async(self.has_switched, "the switch", timeout_s=PATIENCE_S, interval_s=0.3)
 
     async def has_switched(self):
-        """Tell whether the first node's log has the second version."""
+        """Tell whether the first node's log has the third version."""
         async with Client(self._nodes.targets[0], timeout_s=20) as client:
             shared_log = (await until_answered(client.status))["shared_log"]
-        return shared_log.get("versions", {}).get("log") == JobQueueV2.snapshot_format
+        return shared_log.get("versions", {}).get("log") == JobQueueV3.snapshot_format
 
 
 def judge(told, figures):
-    """Return what is wrong with the answers. Every command got one, so no attempt is missing."""
+    """Return what is wrong with the answers, of which every command got one."""
     leases = defaultdict(dict)
     for job, lease in told.claimed:
         leases[job.id][job.attempt] = lease
@@ -211,6 +220,15 @@ def judge(told, figures):
     figures["refused_acknowledgements"] = len(told.refused_after_ms)
     figures[f"shortest_expired_lease_of_{LEASE_MS}_ms"] = round(min(lasted_ms, default=0), 1)
 
+    # No worker hears of a lease only if it has ended before the retry of its claim.
+    unseen_leases = [
+        (job, attempt)
+        for job, known in leases.items()
+        for attempt in range(1, max(known))
+        if attempt not in known
+    ]
+    figures["unseen_leases"] = len(unseen_leases)
+
     claims = Counter((job.id, job.attempt) for job, _ in told.claimed)
     return {
         "lost": [job for job, _ in told.added if not told.acknowledged[job]],
@@ -220,7 +238,7 @@ def judge(told, figures):
         ],
         "id_given_twice": len(told.added) - len(dict(told.added)),
         "leased_twice": [claim for claim, times in claims.items() if times > 1],
-        "claim_ran_twice": [job for job, known in leases.items() if len(known) != max(known)],
+        "claim_ran_twice": unseen_leases[len(told.empty_retries) :],
         "leases_ended_early": [one for one in lasted_ms if one < LEASE_MS - _ROUNDING_MS],
         "no_lease_expired": not handed_on_after_ms,
     }
@@ -261,11 +279,11 @@ async def run(cluster, wrong, figures):
                 )
                 for one in cluster.nodes.targets
             ]
-            for version in (JobQueue, JobQueueV2)
+            for version in (JobQueueV2, JobQueueV3)
         ]
 
         def new_connection(number):
-            connection = AnyNode(of_each_version[number % 2], seen, cluster.new_rng())
+            connection = AnyNode(of_each_version[number % 2], seen, told, cluster.new_rng())
             return stack.enter_context(closing(connection))
 
         await stack.enter_async_context(cluster.running())

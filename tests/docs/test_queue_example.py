@@ -10,11 +10,18 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from dengine_sm_queue import Counts, Job, JobQueueV2, QueueClient, client, request_ids
+from dengine_sm_queue import Counts, Job, JobQueueV2, JobQueueV3, QueueClient, client, request_ids
+from dengine_sm_queue.machine import JobQueue
+from dengine_sm_queue.messages import Ack, Claim, Enqueue
+from msgspec.json import encode
 from support.effort import EFFORT
+from support.polling import until_async
 from support.shell import Shell
+from support.virtual_time import VirtualStore
+from support.wallets import crash, node_of
 
 from dengine_sm import ClientError, Rejected, ResultLostError, connect
+from dengine_sm.log.shared import SharedLog
 
 ROOT = Path(__file__).parents[2]
 PLUGIN = ROOT / "examples/dengine-sm-queue"
@@ -30,7 +37,7 @@ def block_with(page, text):
 @pytest.fixture
 def connection(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "_PAUSE_S", 0)
-    with connect(JobQueueV2, tmp_path) as connection, connection.serve():
+    with connect(JobQueueV3, tmp_path) as connection, connection.serve():
         yield connection
 
 
@@ -81,6 +88,89 @@ def test_a_command_whose_answer_is_lost_runs_once(connection, error):
 
     assert QueueClient(SimpleNamespace(execute=lose_the_first_answer)).enqueue("mail") == 1
     assert QueueClient(connection).counts() == Counts(ready=1, leased=0)
+
+
+def test_a_worker_claims_anew_if_its_lease_ends_before_the_retry(connection):
+    other = QueueClient(connection)
+    other.enqueue("mail")
+    taken_over = []
+
+    def lose_the_first_answer(command):
+        answer = connection.execute(command)
+        if not taken_over:
+            taken_over.append(other.wait_for_job())
+            other.enqueue("invoice")
+            raise ResultLostError("the result is gone")
+        return answer
+
+    worker = QueueClient(SimpleNamespace(execute=lose_the_first_answer, watch=connection.watch))
+
+    assert worker.wait_for_job(lease_ms=1) == Job(id=2, body="invoice", attempt=1)
+    assert taken_over == [Job(id=1, body="mail", attempt=2)]
+
+
+async def send(node, command):
+    return json.loads((await node.propose(encode(command))).value)
+
+
+ENDED = Claim("ended", lease_ms=100)
+RUNNING = Claim("running", lease_ms=3_600_000)
+MAIL = {"id": 1, "body": "mail", "attempt": 1}
+INVOICE = {"id": 2, "body": "invoice", "attempt": 1}
+
+
+async def leave_an_ended_and_a_running_lease(node):
+    for body in "mail", "invoice", "photo":
+        await send(node, Enqueue(body, body))
+    await send(node, RUNNING)
+    await send(node, ENDED)
+
+    async def has_one_lease():
+        return json.loads(await node.query_bytes(b"counts"))["leased"] == 1
+
+    await until_async(has_one_lease)
+    assert await send(node, ENDED) == INVOICE
+
+
+async def require_the_third_version(node, earlier):
+    assert (await send(node, ENDED), await send(node, RUNNING)) == (None, MAIL)
+    assert await send(node, Ack("done", job=1, attempt=1)) is True
+
+    # The lease has ended by the earlier version's rule.
+    order = ["photo", "invoice"] if earlier is JobQueue else ["invoice", "photo"]
+    claims = [await send(node, Claim(f"for {body}", lease_ms=60_000)) for body in order]
+    assert order == [claim["body"] for claim in claims]
+
+
+@pytest.mark.parametrize("earlier", [JobQueue, JobQueueV2])
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_the_directory_of_an_earlier_version_upgrades(tmp_path, earlier, is_killed):
+    async with node_of(earlier, tmp_path) as old:
+        await leave_an_ended_and_a_running_lease(old)
+        if is_killed:
+            await crash(old)
+
+    async with node_of(JobQueueV3, tmp_path) as new:
+        await require_the_third_version(new, earlier)
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("earlier", [JobQueue, JobQueueV2])
+async def test_a_shared_log_of_an_earlier_version_has_a_rolling_upgrade(tmp_path, earlier):
+    def host(name, version):
+        log = SharedLog(tmp_path / name / "log", VirtualStore(tmp_path))
+        return node_of(version, tmp_path / name, log)
+
+    async with host("first", earlier) as old, host("second", JobQueueV3) as new:
+        await leave_an_ended_and_a_running_lease(old)
+        assert await send(new, ENDED) == INVOICE
+
+        await old.stop()
+        await new.switch_version()
+
+        async with host("first", JobQueueV3) as restarted:
+            await require_the_third_version(restarted, earlier)
+            assert await send(new, ENDED) is None
 
 
 def test_a_busy_queue_is_retried_until_the_client_gives_up(connection, monkeypatch):
@@ -151,7 +241,7 @@ def test_the_workers_of_the_readme_run(shell):
         (shell.directory / "worker.py").write_text(block_with(readme, "QueueClient"))
 
         assert shell.run(ask) == "false"
-        with shell.start(wait) as waiting, connect(JobQueueV2, f"http://{address}") as producer:
+        with shell.start(wait) as waiting, connect(JobQueueV3, f"http://{address}") as producer:
             QueueClient(producer).enqueue("mail")
             assert waiting.stdout.read() == "true"
         assert json.loads(shell.run(claim)) == {"id": 1, "body": "mail", "attempt": 1}

@@ -8,11 +8,12 @@ from dengine_sm import Backend, hookimpl
 from dengine_sm_queue.client import QueueClient
 from dengine_sm_queue.messages import COUNTS, HAS_WORK, Ack, Claim, Counts, Enqueue, Job
 from dengine_sm_queue.version2 import JobQueueV2
+from dengine_sm_queue.version3 import JobQueueV3
 
 if TYPE_CHECKING:
     from dengine_sm.conformance import Workload
 
-__all__ = ["Counts", "Job", "JobQueueV2", "QueueClient"]
+__all__ = ["Counts", "Job", "JobQueueV2", "JobQueueV3", "QueueClient"]
 
 
 def workload() -> "Workload":
@@ -28,6 +29,8 @@ def workload() -> "Workload":
         Claim("r5", lease_ms=60_000),
         Ack("r6", job=2, attempt=1),
         Claim("r7", lease_ms=2000),
+        Claim("r5", lease_ms=60_000),  # a retry, whose lease has ended
+        Claim("r7", lease_ms=2000),  # a retry, whose lease lasts
     ]
     return Workload(
         name="queue",
@@ -42,7 +45,7 @@ def dengine_sm_backends() -> list[Backend]:
     """Register the newest version of the queue under the name of its entry point."""
     backend = Backend(
         "queue",
-        JobQueueV2,
+        JobQueueV3,
         contract_version=2,
         summary="a job queue with visibility timeouts",
         workload=workload,

@@ -40,6 +40,7 @@ class QueueClient:
         """Lease the next job; return None if no job is ready.
 
         The lease begins when the claim is committed, so a late answer leaves less of it, or none.
+        If the answer was lost, and the lease has ended before the retry, the result is None too.
         """
         return self._send(Claim(uuid4().hex, lease_ms), _JOB)
 
