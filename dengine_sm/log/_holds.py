@@ -28,7 +28,9 @@ from dengine_sm.log._store_client import ANSWER_S, LAST_TRY_S, StoreClient
 from dengine_sm.log.store import Place
 
 _DURATION_S = 60.0
-"""How long a hold lasts without a renewal, unless its node has been silent for longer before."""
+"""How long a hold lasts without a renewal, unless its node has been silent during this load."""
+_LONGEST_DURATION_S = 3600.0
+"""How long a hold lasts without a renewal at most, also after its host was suspended for days."""
 _RENEW_S = 10.0
 _RETRY_S = 1.0
 _LONGEST_S = 24 * 3600.0
@@ -38,6 +40,8 @@ _LONGEST_S = 24 * 3600.0
 class _Held(NamedTuple):
     sequence: int
     expires_s: float
+    asked_at: int
+    """The position of the record in which the node itself has asked for this hold, or ended it."""
 
 
 class Holds:
@@ -66,16 +70,24 @@ class Holds:
     def _note(self, hold: Hold) -> None:
         if hold.node == self._client.metadata.node:
             self._index_at_hold = self._follower.decoder.position.index
-        else:
-            self._by_node[hold.node] = _Held(hold.sequence, time.monotonic() + hold.duration_s)
+            return
+
+        # A repetition may reach the log after the release or the renewal of its hold.
+        known = self._by_node.get(hold.node)
+        if known is None or hold.asked_at > known.asked_at:
+            expires_s = time.monotonic() + hold.duration_s
+            self._by_node[hold.node] = _Held(hold.sequence, expires_s, hold.asked_at)
 
     def _of_others(self) -> dict[str, _Held]:
-        """Return the holds of the other nodes, and forget those that have ended."""
+        """Return the holds of the other nodes that have not ended."""
         now_s = time.monotonic()
+        # An ended hold is remembered for a while, so that `_note` can tell a late repetition of it.
         self._by_node = {
-            node: held for node, held in self._by_node.items() if held.expires_s > now_s
+            node: held
+            for node, held in self._by_node.items()
+            if held.expires_s + _DURATION_S > now_s
         }
-        return self._by_node
+        return {node: held for node, held in self._by_node.items() if held.expires_s > now_s}
 
     def wanted_counts(self, published: list[Published]) -> list[int]:
         """Return how many of the newest snapshots each hold asks for.
@@ -94,18 +106,19 @@ class Holds:
 
     async def repeat(self) -> None:
         """Repeat the holds, for the nodes that will begin to read at the newest snapshot mark."""
-        holds = [
-            Hold(node, held.sequence, held.expires_s - time.monotonic())
-            for node, held in self._of_others().items()
-        ]
-        for hold in holds:
-            await self._offer(hold)
+        for node in self._of_others():
+            # The hold may have ended during the append of an earlier one.
+            if held := self._of_others().get(node):
+                left_s = held.expires_s - time.monotonic()
+                await self._offer(Hold(node, held.sequence, left_s, held.asked_at))
 
     # This node's hold
 
     async def take(self, snapshot: Published) -> None:
         """Hold the log after a snapshot, until this node has caught up or closes the log."""
         await self._stop_keeping()
+        if self._own_sequence is None:  # the silences of a finished load no longer count
+            self._duration_s = _DURATION_S
         self._own_sequence = snapshot.position.sequence
         await self._renew()
         self._keeping = asyncio.create_task(self._keep())
@@ -131,7 +144,8 @@ class Holds:
         """Let the next holds outlast a silence like the one since the latest renewal."""
         if self._own_sequence is not None:
             silence_s = time.monotonic() - self._renewed_s
-            self._duration_s = max(self._duration_s, 2 * silence_s)
+            wanted_s = max(self._duration_s, 2 * silence_s)
+            self._duration_s = min(wanted_s, _LONGEST_DURATION_S)
 
     async def _keep(self) -> None:
         """Renew the hold until this node has caught up, and then release it."""

@@ -12,6 +12,7 @@ from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of
 
 from dengine_sm import Machine, NodeBuilder, command
+from dengine_sm._base.codec import decode
 from dengine_sm._tools.purge import purge
 from dengine_sm.config import NodeConfig, NodeSection, StateMachineSection
 from dengine_sm.log import _space
@@ -334,3 +335,79 @@ async def test_a_purge_erases_what_a_host_holds(hosts):
     assert await hosts.published() == 2
     store_of(node).may_download.set()
     await start
+
+
+async def fall_silent(hosts, silence_s):
+    """Return a host and its start, once it has renewed its hold after a freeze during its load."""
+    node, start = await hosts.join_slowly()
+    holds = core_of(node).log._holds
+    await until_async(lambda: holds._keeping is not None)
+    holds._renewed_s -= silence_s
+    await asyncio.sleep(1)
+    return node, start
+
+
+async def test_a_hold_outlasts_a_silence_like_the_last_one_but_no_more_than_an_hour(hosts):
+    await hosts.begin()
+    node, _ = await fall_silent(hosts, silence_s=86_400)
+    store_of(node).is_cut = True
+
+    await asyncio.sleep(70)
+    await hosts.take_snapshots(2)
+    assert await hosts.published() == 3
+
+    holds = [decode(one.data) for one in store_of(node).servers.records if b"hold/1" in one.data]
+    assert max(fields[1] for _node, _topic, fields in holds) == 3600
+
+
+async def test_a_silence_does_not_lengthen_the_holds_after_the_host_has_caught_up(hosts):
+    await hosts.begin()
+    node, start = await fall_silent(hosts, silence_s=600)
+    store = store_of(node)
+    store.may_download.set()
+    await start
+    await asyncio.sleep(2)
+    store.is_cut = True
+    await asyncio.sleep(4)
+    await hosts.take_snapshots(3)
+    store.may_download.clear()
+    store.is_cut = False
+    await until_async(lambda: store.downloads == 2)
+
+    store.is_cut = True
+    await asyncio.sleep(65)
+    await hosts.take_snapshots(3)
+
+    assert await hosts.published() == 2
+
+
+@pytest.mark.parametrize("released", ["first", "second"])
+async def test_a_hold_that_is_released_during_the_repetition_of_the_holds_stays_released(
+    hosts, released
+):
+    await hosts.begin()
+    starts = {name: (await hosts.join_slowly(name))[1] for name in ("first", "second")}
+    await asyncio.sleep(1)
+    store = store_of(hosts.writer)
+    append = store.append
+    repeats = []
+
+    async def append_after_a_release(key, kind, data, after):
+        if b"hold/1" in data:
+            repeats.append(data)
+            starts[released].cancel()
+            await asyncio.wait([starts[released]])
+            await asyncio.sleep(0.1)
+        return await append(key, kind, data, after)
+
+    store.append = append_after_a_release
+    await hosts.take_snapshots(1)
+    store.append = append
+
+    # The first hold was on its way already, so readers have to know that it is out of date.
+    assert len(repeats) == {"first": 2, "second": 1}[released]
+    for start in starts.values():
+        start.cancel()
+    await asyncio.wait(starts.values())
+    await hosts.take_snapshots(3)
+    assert await hosts.published() == 2
