@@ -20,7 +20,7 @@ from dengine_sm.application._containers.containers import StateList, StateSet
 from dengine_sm.application._containers.layout import FORMER_FIELDS
 from dengine_sm.application._model.binding import Binding
 from dengine_sm.application._model.definition import MachineClass
-from dengine_sm.application._model.hidden_text import without_text
+from dengine_sm.application._model.missing_init import shown_failure
 from dengine_sm.application._model.schema_reader import fields_in
 from dengine_sm.application._model.scope import (
     NEW_SCOPE,
@@ -106,7 +106,7 @@ class InitialValues:
         try:
             return outside_of_calls(partial(first_rows, self.cls))
         except Exception as exc:  # `__init__` may raise anything.
-            cause = without_text(exc) if self._has_secrets else exc
+            cause = shown_failure(exc, has_secrets=self._has_secrets)
             init = f"{self.cls.__name__}.__init__"
             problem = f"{min(self.names)}: is new, and {init} raises {cause!r}"
             advice = "A new field gets the value of a new instance, so correct __init__"
