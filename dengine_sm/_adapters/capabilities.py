@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NoReturn, Protocol
 
+from dengine_sm._adapters.deadline_values import whole_deadline
 from dengine_sm._base.signatures import (
     ONLY_A_STUB,
     attribute,
@@ -215,6 +216,9 @@ class Capabilities(_SupportsRevisions):
         if "get" not in stubs:
             # The method is looked up at each call, because a running machine may rebind it.
             members["get"] = lambda key: machine.get(key)
+
+        if (next_deadline := members["next_deadline"]) is not None:
+            members["next_deadline"] = lambda: whole_deadline(next_deadline(), machine)
 
         events = members["events"]
 

@@ -1,23 +1,28 @@
 """`next_deadline` and `on_deadline` on one node, and in a unit test."""
 
+import functools
 import json
 import logging
 import math
 import shutil
 import sqlite3
 from contextlib import closing
+from decimal import Decimal
+from fractions import Fraction
 
 import pytest
 from support.applications import builder
-from support.cli import cli, cli_async
+from support.cli import cli_async
 from support.leases import AddsExpiry, Leases, OnWallClock, Stuck
 from support.polling import until_async
+from support.wallets import Wallet
 
 from dengine_sm import (
     Entry,
     ManualClock,
     PluginError,
     Rejected,
+    SimpleStateMachine,
     SnapshotError,
     connect,
     pass_time,
@@ -211,6 +216,188 @@ async def test_a_new_version_replays_a_deadline_only_with_the_old_rules(tmp_path
         assert await expired_on(node) == [["a", 2]]
 
 
+# Numbers
+
+WRONG_RESULTS = [
+    (True, "bool"),
+    ("soon", "str"),
+    (1j, "complex"),
+    (math.nan, "NaN"),
+    (Decimal("sNaN"), "NaN"),
+]
+PAST = [-1, -0.5, -(10**400), -math.inf, Decimal("-1e999999"), Fraction(-(10**400))]
+NEVER = [math.inf, 10**400, 1e300, Decimal("Infinity"), Decimal("1e999999")]
+
+
+def returning(result):
+    """Return a class whose deadline is `result` while a lease is held."""
+    return variant(
+        next_deadline=lambda self: result if self.held else None,
+        on_deadline=lambda self: self.expire("a"),
+    )
+
+
+def whole_returning(result):
+    """Return a class with the whole contract, whose deadline is `result` after one entry."""
+
+    class Timed(Wallet):
+        def next_deadline(self):
+            return result if self.last_applied().index == 1 else None
+
+    return Timed
+
+
+@pytest.mark.parametrize("result", [10, 9.001, 10.0, Decimal("9.5"), Fraction(19, 2)])
+async def test_a_deadline_is_rounded_up(tmp_path, result):
+    cls = returning(result)
+    (machine := cls(tmp_path)).start()
+    leases = holding(cls, "a 1")
+
+    entries = [Entry(1, 1, 0, 0, b"take a 1"), Entry(2, 1, 9, 9, b""), Entry(3, 1, 10, 10, b"")]
+    await machine.apply_chunk(entries)
+    pass_time(leases, 9)
+    pass_time(leases, 1)
+
+    assert json.loads(machine.handle_query(b"expired")) == leases.expired == [["a", 3]]
+    machine.stop()
+
+
+@pytest.mark.parametrize("result", PAST, ids=range(len(PAST)))
+async def test_a_deadline_in_the_past_is_due(tmp_path, result):
+    leases = holding(returning(result), "a 1")
+    pass_time(leases, 0)
+
+    assert leases.expired == [["a", 2]]
+    for cls, command in (returning(result), b"take a 1"), (whole_returning(result), b"1"):
+        async with node_at(ManualClock(), cls, tmp_path / cls.__name__) as node:
+            await node.propose(command)
+            await until_async(lambda: node.last_applied.index == 2)
+
+
+@pytest.mark.parametrize("result", NEVER, ids=range(len(NEVER)))
+async def test_an_endless_deadline_never_comes(tmp_path, result):
+    leases = holding(returning(result), "a 1")
+    pass_time(leases, 10**15)
+
+    assert leases.expired == []
+    for cls, command in (returning(result), b"take a 1"), (whole_returning(result), b"1"):
+        async with node_at(ManualClock(), cls, tmp_path / cls.__name__) as node:
+            await node.propose(command)
+        assert node.last_applied.index == 1  # a stop appends an entry if a deadline may come
+
+
+# Which classes are woken
+
+
+async def _async(self):
+    pass
+
+
+def _wrapped(method):
+    return functools.wraps(method)(lambda *args, **kwargs: method(*args, **kwargs))
+
+
+class _Bound:
+    """A decorator that is only a descriptor."""
+
+    def __init__(self, method):
+        self.method = method
+
+    def __get__(self, machine, cls):
+        return self.method.__get__(machine, cls)
+
+
+FORMS = {
+    "plain": lambda method: method,
+    "wrapped": _wrapped,
+    "descriptor": _Bound,
+    "default": lambda method: lambda self, unused=1, *more: method(self),
+    "partial": lambda method: functools.partialmethod(lambda self, _: method(self), 1),
+}
+WITHOUT_ARGUMENTS = {
+    **{name: form(lambda self: None) for name, form in FORMS.items()},
+    "static": staticmethod(lambda: None),
+    "class": classmethod(lambda cls: None),
+    "cached": functools.cache(lambda self: None),
+    "async": _async,
+}
+BOTH = "next_deadline", "on_deadline"
+
+
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_a_method_of_any_form_is_called(form):
+    leases = holding(variant(**{name: form(vars(Leases)[name]) for name in BOTH}), "a 10")
+
+    pass_time(leases, 10)
+
+    assert leases.expired == [["a", 2]]
+
+
+@pytest.mark.parametrize("name", BOTH)
+@pytest.mark.parametrize("method", WITHOUT_ARGUMENTS.values(), ids=WITHOUT_ARGUMENTS)
+def test_a_lone_method_is_refused(tmp_path, name, method):
+    base = variant(**dict.fromkeys(BOTH) | {name: method})
+    cls = type("Heir", (base,), {})
+
+    with pytest.raises(PluginError, match=rf"Heir\.{name}: the class has no method"):
+        builder(cls, tmp_path).build()
+    with pytest.raises(PluginError, match=f"rename the method {name}. Otherwise add def"):
+        pass_time(cls(), 0)
+
+
+@pytest.mark.parametrize(("method", "data"), [BOTH, BOTH[::-1]])
+@pytest.mark.parametrize("value", [None, 5, property(lambda self: 5), dict])
+def test_a_refusal_advises_to_rename_only_the_method(tmp_path, method, data, value):
+    with pytest.raises(PluginError) as refused:
+        variant(**{data: value})(tmp_path)
+
+    (finding,) = refused.value.findings
+    assert finding.count("rename") == finding.count(f"rename the method {method}.") == 1
+
+
+async def test_a_new_version_adds_the_method_and_keeps_its_data_of_that_name(tmp_path):
+    class Lock(SimpleStateMachine):
+        snapshot_format = "lock/1"
+
+        def __init__(self):
+            self.next_deadline = None
+
+        def apply(self, command):
+            self.next_deadline = self.entry.elapsed_ms + int(command)
+
+        def query(self, query):
+            return json.dumps(vars(self)).encode()
+
+        def save(self, path):
+            path.write_bytes(self.query(b""))
+
+        def load(self, path):
+            vars(self).update(json.loads(path.read_text()))
+
+    class WokenLock(Lock):
+        snapshot_format = "lock/2"
+        readable_formats = same_commands_as = ("lock/1",)
+
+        def next_deadline(self):
+            return self.next_deadline
+
+        def on_deadline(self):
+            if self.entry.format != "lock/1":
+                self.next_deadline = None
+
+    async with node_at(clock := ManualClock(), Lock, tmp_path) as node:
+        await node.propose(b"30000")
+
+    async with node_at(clock, WokenLock, tmp_path) as node:
+        before = json.loads(await node.query_bytes(b""))
+        clock.advance(31)
+        await node.tick()
+        after = json.loads(await node.query_bytes(b""))
+
+    assert before["next_deadline"] >= 30_000
+    assert after == {"next_deadline": None}
+
+
 # Mistakes
 
 
@@ -230,14 +417,31 @@ async def test_a_deadline_that_cannot_work_is_logged_once(tmp_path, caplog, cls,
     assert caplog.text.count(warning) == 1
 
 
-@pytest.mark.parametrize("result", [1.5, True, "soon"])
-async def test_a_deadline_of_another_type_is_an_error(tmp_path, result):
-    cls = variant(next_deadline=lambda self: result if self.held else None)
+@pytest.mark.parametrize(("result", "observed"), WRONG_RESULTS)
+async def test_a_deadline_that_is_no_number_is_an_error(tmp_path, result, observed):
+    cls = returning(result)
     (machine := cls(tmp_path)).start()
 
-    with pytest.raises(PluginError, match=f"next_deadline: returned {type(result).__name__}, exp"):
+    with pytest.raises(PluginError, match=f"Variant.next_deadline: returned {observed}, exp"):
         await machine.apply_chunk([Entry(1, 1, 0, 0, b"take a 1")])
+    with pytest.raises(PluginError, match=f"Variant.next_deadline: returned {observed}, exp"):
+        pass_time(holding(cls, "a 1"), 0)
     machine.stop()
+
+
+@pytest.mark.parametrize(("result", "observed"), WRONG_RESULTS)
+async def test_such_a_deadline_stops_a_machine_with_the_whole_contract(tmp_path, result, observed):
+    cls = whole_returning(result)
+    node = node_at(ManualClock(), cls, tmp_path)
+    await node.start()
+    await node.propose(b"1")
+
+    with pytest.raises(PluginError, match=f"Timed.next_deadline: returned {observed}, exp"):
+        await node.wait_stopped()
+
+    cls.next_deadline = lambda self: None
+    async with node_at(ManualClock(), cls, tmp_path) as node:
+        assert node.last_applied.index == 1
 
 
 async def test_next_deadline_gets_no_entry(tmp_path):
@@ -269,17 +473,19 @@ async def test_an_exception_in_on_deadline_stops_the_node_until_it_is_fixed(
         assert await expired_on(node) == [["a", 2]]
 
 
-async def _async(self):
-    pass
-
-
 @pytest.mark.parametrize(
     ("members", "finding"),
     [
         ({"on_deadline": _async}, "on_deadline: is async"),
         ({"on_deadline": lambda self: (yield)}, "on_deadline: is a generator"),
         ({"on_deadline": lambda self, now: None}, r"on_deadline: takes \(self, now\)"),
-        ({"next_deadline": property(lambda self: 1)}, "next_deadline: is no method"),
+        ({"next_deadline": staticmethod(lambda now: 1)}, r"next_deadline: takes \(now\)"),
+        ({"next_deadline": lambda: 1}, r"next_deadline: takes \(\)"),
+        (dict.fromkeys(BOTH, lambda self, now: None), "takes.*rename both methods"),
+        (
+            {"next_deadline": property(lambda self: 1), "on_deadline": lambda self, now: None},
+            "next_deadline: is no method.*rename the method on_deadline",
+        ),
     ],
 )
 def test_a_class_that_could_not_be_woken_is_refused(tmp_path, members, finding):
@@ -287,15 +493,16 @@ def test_a_class_that_could_not_be_woken_is_refused(tmp_path, members, finding):
         builder(variant(**members), tmp_path).build()
 
 
-def test_a_plain_class_with_both_methods_is_refused(tmp_path):
+@pytest.mark.parametrize("members", [{}, {"next_deadline": None}, {"on_deadline": None}])
+def test_a_plain_class_with_such_a_method_is_refused(tmp_path, members):
     with pytest.raises(PluginError, match="only a subclass of SimpleStateMachine is woken"):
-        builder(Plain, tmp_path).build()
+        builder(type("Own", (Plain,), members), tmp_path).build()
 
 
-@pytest.mark.parametrize(
-    "members", [{"next_deadline": None}, {"on_deadline": lambda self, now: 1 / 0}]
-)
-def test_a_plain_class_keeps_methods_that_are_not_for_the_node(tmp_path, members):
+@pytest.mark.parametrize("member", [None, property(lambda self: 1), lambda self, now: 1 / 0])
+def test_a_plain_class_keeps_members_that_are_not_for_the_node(tmp_path, member):
+    members = dict.fromkeys(BOTH, member)
+
     with connect(type("Own", (Plain,), members), tmp_path) as plain, plain.serve():
         plain.execute(b"0")
         plain.execute(b"0")
@@ -312,7 +519,8 @@ def _assign_callback(self):
     "own",
     [
         {"advance": lambda self: 1 / 0},
-        {"on_deadline": lambda self: 1 / 0},
+        {"next_deadline": lambda self, job: 1 / 0},
+        {"next_deadline": property(lambda self: 1 / 0)},
         {"on_deadline": lambda self, job: 1 / 0},
         {"__init__": _assign_callback},
     ],
@@ -323,19 +531,6 @@ def test_a_method_of_the_author_is_left_alone(tmp_path, own):
     with connect(variant(**members), tmp_path) as leases, leases.serve():
         assert leases.execute(b"take a 0") == b"1"
         assert leases.execute(b"take b 0") == b"2"
-
-
-def test_check_names_a_lone_method(monkeypatch, tmp_path):
-    (tmp_path / "lone.py").write_text(
-        "from support.leases import Leases\n"
-        "class Lone(Leases):\n    on_deadline = None\n"
-        "class Handler(Leases):\n    next_deadline = None\n"
-    )
-    monkeypatch.syspath_prepend(tmp_path)
-
-    assert "Lone has next_deadline but no on_deadline" in cli("check", "lone:Lone").stderr
-    assert "Handler has on_deadline but no next_deadline" in cli("check", "lone:Handler").stderr
-    assert cli("check", "support.leases:Leases").stderr == ""
 
 
 # In a unit test
@@ -356,6 +551,21 @@ def test_pass_time_stops_at_each_deadline():
 
     assert leases.expired == [["a", 2], ["b", 3], ["c", 3]]
     assert (leases.entry.index, leases.entry.elapsed_ms) == (4, 30)
+
+
+def test_pass_time_commits_what_on_deadline_has_changed():
+    class InSqlite(Leases):
+        def expire(self, name):
+            super().expire(name)
+            self.db.execute("INSERT INTO expiries VALUES (?)", [name])
+
+    leases = holding(InSqlite, "a 10")
+    with closing(sqlite3.connect(":memory:")) as leases.db:
+        leases.db.execute("CREATE TABLE expiries (name)")
+        pass_time(leases, 10)
+        leases.db.rollback()
+
+        assert leases.db.execute("SELECT * FROM expiries").fetchall() == [("a",)]
 
 
 def test_pass_time_lets_a_deadline_stay_due_under_an_earlier_format():

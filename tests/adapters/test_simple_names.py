@@ -2,9 +2,7 @@
 
 import copy
 import dataclasses
-import functools
 import gc
-import heapq
 import io
 import json
 import pickle
@@ -16,7 +14,6 @@ from typing import Any
 
 import attrs
 import pytest
-from support.polling import until_async
 from support.wallets import Wallet, node_of
 from typing_extensions import override
 
@@ -215,7 +212,7 @@ async def test_data_may_have_a_refused_name(tmp_path):
     assert await live_through(Club, tmp_path, b"ann") == {"users": {"ann": [3, "none"]}}
 
 
-@pytest.mark.parametrize("name", sorted({*SHARED} - {"times", "prometheus_metrics"}))
+@pytest.mark.parametrize("name", sorted({*SHARED} - {"prometheus_metrics"}))
 def test_another_method_of_the_contract_is_refused_with_override(tmp_path, name):
     cls = type("Mine", (Notes,), {name: override(noting(name))})
 
@@ -223,39 +220,40 @@ def test_another_method_of_the_contract_is_refused_with_override(tmp_path, name)
         cls(tmp_path)
 
 
-def wrapping(method):
-    return functools.wraps(method)(hiding(method))
+@pytest.mark.parametrize("decorate", [lambda method: method, classmethod, staticmethod])
+def test_the_refusal_of_an_override_names_its_place(tmp_path, decorate):
+    class Observed(Notes):
+        @decorate
+        @override
+        def start(self):
+            pass
 
-
-def hiding(method):
-    return lambda self: method(self)
-
-
-@pytest.mark.parametrize(
-    "decorate",
-    [lambda method: method, wrapping, hiding, lambda method: hiding(hiding(method)), classmethod],
-)
-def test_a_method_of_the_contract_is_refused_with_super(tmp_path, decorate):
-    class Stopping:
+        @override
         @decorate
         def stop(self):
-            super(Stopping, self).stop()  # noqa: UP008 - this form counts too
-
-    class Observed(Stopping, Notes):
-        @decorate
-        def start(self):
-            super().start()
+            pass
 
     class Further(Observed):
         def start(self):
-            Observed.start(self)
+            pass
 
     with pytest.raises(PluginError) as refused:
         Further(tmp_path)
 
     start, stop = refused.value.findings
-    assert start.startswith("start: uses super()") and "move its code into __init__" in start
-    assert stop.startswith("stop: uses super()") and "move its code into close" in stop
+    assert start.startswith("start: has @override") and "move its code into __init__" in start
+    assert stop.startswith("stop: has @override") and "move its code into close" in stop
+
+
+async def test_a_method_that_uses_super_is_the_authors(tmp_path):
+    class Cache(Dispatching):
+        def flush(self):
+            super().__init__()
+
+        def add(self):
+            self.calls.append("added")
+
+    assert await live_through(Cache, tmp_path, b"add", b"flush", b"add") == {"calls": ["added"]}
 
 
 async def test_the_ways_that_a_refusal_names_work(tmp_path):
@@ -381,74 +379,10 @@ def test_a_stop_frees_the_authors_object(tmp_path):
 
 @pytest.mark.parametrize("answer", [lambda: "2031-05-02", lambda: 0, lambda: min([]), list])
 async def test_a_helper_that_only_other_code_calls_does_not_stop_the_node(tmp_path, answer):
-    names = ["next_deadline", "times", "revisions", "leases", "describe_machine"]
+    names = ["times", "revisions", "leases", "describe_machine"]
     cls = type("Todo", (Notes,), dict.fromkeys(names, lambda self: answer()))
 
     assert await live_through(cls, tmp_path, b"a") == {"calls": ["a"]}
-
-
-async def test_a_deadline_that_may_be_the_authors_is_due_once(tmp_path):
-    adapter = type("Todo", (Notes,), {"next_deadline": lambda self: 50})(tmp_path)
-    adapter.start()
-
-    before = adapter.next_deadline()
-    await adapter.apply_chunk([Entry(1, 1, 0, 50, b"")])
-
-    assert (before, adapter.next_deadline()) == (50, None)
-    adapter.stop()
-
-
-class Reminders(Notes):
-    """Takes each deadline once, so any further call of `next_deadline` loses one."""
-
-    def next_deadline(self):
-        return heapq.heappop(self.calls) if self.calls else None
-
-
-class Reminding:
-    def apply(self, command):
-        if command == b"take":
-            self.next_deadline()
-        elif command:
-            heapq.heappush(self.calls, int(command))
-
-
-@pytest.mark.parametrize("define", [lambda cls: cls, attrs.define(init=False)])
-async def test_a_deadline_that_the_class_itself_uses_is_the_authors(tmp_path, define):
-    @define
-    class Mine(Reminding, Reminders):
-        pass
-
-    assert await live_through(Mine, tmp_path, b"3", b"1", b"2", b"take") == {"calls": [2, 3]}
-
-
-def test_a_mention_does_not_take_a_deadline_from_the_node(tmp_path):
-    class Timed(Dispatching):
-        """The node calls self.next_deadline()."""
-
-        def next_deadline(self):
-            return 50
-
-    class Later(Timed):
-        def next_deadline(self):
-            return super().next_deadline() + 1
-
-    (adapter := Later(tmp_path)).start()
-
-    assert adapter.next_deadline() == 51
-    adapter.stop()
-
-
-def test_a_marked_deadline_is_the_nodes_although_the_class_uses_it(tmp_path):
-    class Mine(Reminding, Notes):
-        @override
-        def next_deadline(self):
-            return 50
-
-    (adapter := Mine(tmp_path)).start()
-
-    assert adapter.next_deadline() == 50
-    adapter.stop()
 
 
 @pytest.mark.parametrize(
@@ -469,31 +403,6 @@ async def test_a_call_of_a_method_that_only_the_adapter_has_names_the_way(tmp_pa
 
     advice = [note for note in raised.value.__notes__ if "does not inherit" in note]
     assert [way in note for note in advice] == ([True] if way else [])
-
-
-def test_a_marked_deadline_and_its_times_are_passed_on_as_they_are(tmp_path):
-    members = {"next_deadline": override(lambda self: 0), "times": lambda self: (7, 5)}
-    (adapter := type("Todo", (Notes,), members)(tmp_path)).start()
-
-    assert (adapter.next_deadline(), adapter.times()) == (0, (7, 5))
-    adapter.stop()
-
-
-async def test_the_node_appends_an_entry_at_a_deadline(tmp_path):
-    class Timed(Notes):
-        due_ms = None
-
-        def apply(self, command):
-            self.due_ms = self.entry.elapsed_ms + 1
-
-        def next_deadline(self):
-            return self.due_ms
-
-    config = NodeConfig(node=NodeSection(data_dir=tmp_path))
-    async with NodeBuilder(config).state_machine(Timed).build() as node:
-        result = await node.propose(b"a")
-
-        await until_async(lambda: node.last_applied.index > result.index)
 
 
 @pytest.mark.slow

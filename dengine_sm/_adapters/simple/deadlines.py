@@ -8,10 +8,12 @@ reason. Only the wish for a further entry, `Alarm.wake_ms`, is a node's own.
 from __future__ import annotations
 
 import inspect
-from operator import index
-from typing import Protocol, SupportsIndex
+from collections.abc import Callable
+from functools import singledispatchmethod
 
-from dengine_sm._adapters.simple.definition import violation
+from dengine_sm._adapters.deadline_values import whole_deadline
+from dengine_sm._adapters.rejected import Rejected
+from dengine_sm._adapters.simple.definition import DEADLINE_METHODS, violation
 from dengine_sm._base.reporting.log_once import warn_once
 from dengine_sm._base.signatures import signature_of
 from dengine_sm.contract import Entry
@@ -27,87 +29,137 @@ IS_WALL_CLOCK = (
     "next_deadline: returned what looks like a wall-clock time, which would be due in decades. "
     "Compute deadlines from self.entry.elapsed_ms, not from time_ms or the system's clock"
 )
-_NO_CLOCK = (
-    "on_deadline: only a subclass of SimpleStateMachine is woken, because a deadline needs the "
-    "clock of self.entry. Inherit from it, or rename this method if it is only for your own code"
+_NEW_VERSION = (
+    "If the class has stored data, do that in a new version, with the present snapshot_format in "
+    "readable_formats and same_commands_as, and let on_deadline return at once while "
+    "self.entry.format is the old one"
 )
-_METHODS = ("next_deadline", "on_deadline")
-
-
-class HasDeadlines(Protocol):
-    """The two methods of an author's object that is woken."""
-
-    def next_deadline(self) -> object:
-        """Return the `elapsed_ms` of the next deadline, or None."""
-
-    def on_deadline(self) -> object:
-        """Handle everything that is due."""
 
 
 def is_woken(cls: type) -> bool:
-    """Tell whether a class has both `next_deadline` and `on_deadline`."""
-    return has_next_deadline(cls) and has_on_deadline(cls)
-
-
-def has_on_deadline(cls: type) -> bool:
-    """Tell whether a class has a method `on_deadline`."""
-    return callable(getattr(cls, "on_deadline", None))
-
-
-def has_next_deadline(cls: type) -> bool:
-    """Tell whether a class has a `next_deadline`, even one that is no method by mistake."""
-    return getattr(cls, "next_deadline", None) is not None
+    """Tell whether `next_deadline` and `on_deadline` are both methods without arguments."""
+    return len(_without_arguments(cls)) == len(DEADLINE_METHODS)
 
 
 def deadline_findings(cls: type) -> list[str]:
-    """Return a message for each mistake in a class's `next_deadline` and `on_deadline`."""
-    if not is_woken(cls):  # either method alone may be the author's own
+    """Return a message for each mistake in a class's `next_deadline` and `on_deadline`.
+
+    No message may advise to rename data, because a saved state would then lose it.
+    """
+    methods = [name for name in DEADLINE_METHODS if _is_method(cls, name)]
+    if len(methods) == 1 and _without_arguments(cls):
+        return [_lone_finding(methods[0])]
+
+    # Without a `next_deadline`, an `on_deadline` that needs arguments is the author's own.
+    if "on_deadline" not in methods or getattr(cls, "next_deadline", None) is None:
         return []
 
+    own = "both methods" if len(methods) > 1 else "the method on_deadline"
     return [
-        f"{name}: {misfit}, expected def {name}(self). A node calls next_deadline and on_deadline "
-        "if a class has both; rename them if they are only for your own code"
-        for name in _METHODS
+        f"{name}: {misfit}, expected def {name}(self). If the class is not to be woken, rename "
+        f"{own}. Otherwise correct this. {_NEW_VERSION}"
+        for name in DEADLINE_METHODS
         if (misfit := _misfit(cls, name))
     ]
 
 
+def _lone_finding(name: str) -> str:
+    (other,) = {*DEADLINE_METHODS} - {name}
+    return (
+        f"{name}: the class has no method {other}, so a node would never wake it. If it is not to "
+        f"be woken, rename the method {name}. Otherwise add def {other}(self). {_NEW_VERSION}"
+    )
+
+
 def plain_deadline_findings(cls: type) -> list[str]:
-    """Return a message if a plain class seems to expect that a node wakes it."""
-    return [] if any(_misfit(cls, name) for name in _METHODS) else [_NO_CLOCK]
+    """Return a message for each method by which a plain class seems to expect that it is woken."""
+    return [
+        f"{name}: only a subclass of SimpleStateMachine is woken, because a deadline needs the "
+        f"clock of self.entry. If this class is not to be woken, rename the method {name}. "
+        f"Otherwise inherit from that class, and define both methods. {_NEW_VERSION}"
+        for name in _without_arguments(cls)
+    ]
+
+
+def _is_method(cls: type, name: str) -> bool:
+    """Tell whether a class has a method of this name, however it is decorated."""
+    member = getattr(cls, name, None)
+    return callable(member) and not isinstance(member, type)
+
+
+def _without_arguments(cls: type) -> list[str]:
+    """Return those of the two names that are methods of a class, and need no argument."""
+    return [
+        name
+        for name in DEADLINE_METHODS
+        if _is_method(cls, name) and not _needs_arguments(_method_of_class(cls, name))
+    ]
+
+
+def _needs_arguments(method: Callable[..., object]) -> bool:
+    try:
+        signature_of(method).bind()
+    except TypeError:
+        return True
+    except ValueError:  # a built-in has no signature, or a method lacks `self`
+        return inspect.ismethod(method)
+    return False
 
 
 def _misfit(cls: type, name: str) -> str:
-    """Say why a node could not call a method without arguments; empty if it could."""
-    method = getattr(cls, name, None)
-    if not callable(method) or isinstance(method, type):
+    """Say why a node could not use one of the two methods; empty if it could."""
+    if not _is_method(cls, name):
         return "is no method"
+
+    method = getattr(cls, name)
     if inspect.iscoroutinefunction(method) or inspect.isasyncgenfunction(method):
         return "is async"
     if inspect.isgeneratorfunction(method):
         return "is a generator"
-
-    if inspect.isfunction(inspect.getattr_static(cls, name, None)):
-        try:
-            signature_of(method).bind(cls)
-        except TypeError:
-            return f"takes {signature_of(method)}"
+    if name not in _without_arguments(cls):
+        return f"takes {signature_of(method)}"
     return ""
 
 
-def deadline_of(machine: HasDeadlines) -> int | None:
-    """Call the author's `next_deadline`, and check the type of its result."""
-    due_ms = machine.next_deadline()
-    if due_ms is None or type(due_ms) is int:
-        return due_ms
-    if isinstance(due_ms, SupportsIndex) and not isinstance(due_ms, bool):
-        return index(due_ms)
+def _method_of_class(cls: type, name: str, machine: object = None) -> Callable[..., object]:
+    """Return a class's method as bound to `machine`, or else to a placeholder for its signature."""
+    member = inspect.getattr_static(cls, name)
+    if machine is None:
+        machine = _Placeholder()
+        member = member.func if isinstance(member, singledispatchmethod) else member
 
-    raise violation(
-        type(machine),
-        f"next_deadline: returned {type(due_ms).__name__}, expected None, or an int of "
-        "milliseconds on the clock of self.entry.elapsed_ms",
-    )
+    bind = getattr(type(member), "__get__", None)
+    method: Callable[..., object] = member if bind is None else bind(member, machine, cls)
+    return method
+
+
+class _Placeholder:
+    """Stands for a machine while there is only its class."""
+
+
+def _call(machine: object, name: str) -> object:
+    """Call one of the two methods, even if the object has data of the same name.
+
+    An earlier version may have saved such data, which its author could not rename without a loss.
+    """
+    method = getattr(machine, name)
+    if not callable(method):
+        method = _method_of_class(type(machine), name, machine)
+    return method()
+
+
+def deadline_of(machine: object) -> int | None:
+    """Call the author's `next_deadline`; return the first `elapsed_ms` at which that is due."""
+    return whole_deadline(_call(machine, "next_deadline"), machine)
+
+
+def wake(machine: object) -> None:
+    """Call the author's `on_deadline`."""
+    try:
+        _call(machine, "on_deadline")
+    except Rejected as exc:
+        finding = "on_deadline: raised Rejected, but it has no command to reject"
+        raise violation(type(machine), finding) from exc
 
 
 def is_wall_clock(due_ms: int, entry: Entry) -> bool:
@@ -136,7 +188,7 @@ class Alarm:
         self.is_waking = False
         """Whether `on_deadline`, or the `next_deadline` after it, is running or has raised."""
 
-    def reset(self, machine: HasDeadlines) -> None:
+    def reset(self, machine: object) -> None:
         """Begin with a state that was just created or loaded."""
         self.due_ms = deadline_of(machine)
         self.wake_ms = self.due_ms
@@ -147,7 +199,7 @@ class Alarm:
         """Tell whether an entry with this time would call `on_deadline`."""
         return self.due_ms is not None and self.due_ms <= elapsed_ms
 
-    def after_chunk(self, machine: HasDeadlines, last: Entry) -> None:
+    def after_chunk(self, machine: object, last: Entry) -> None:
         """Set `wake_ms`, and warn of a deadline that does not work as its author means it to."""
         name = type(machine).__name__
         if self.due_ms is not None and is_wall_clock(self.due_ms, last):

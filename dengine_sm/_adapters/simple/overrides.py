@@ -7,12 +7,9 @@ docstring of `SimpleStateMachine` teaches the rule that tells such a method from
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator
-from contextlib import suppress
 from functools import partialmethod, singledispatchmethod
 
-from dengine_sm._adapters.simple.definition import CONTRACT, OPTIONAL, is_marked
-from dengine_sm._base.signatures import attribute
+from dengine_sm._adapters.simple.definition import CONTRACT, READS, is_marked
 from dengine_sm.contract import BaseStateMachine
 
 REFUSED = {
@@ -29,7 +26,7 @@ REFUSED = {
 
 If a node ignored one of these, a replay could give another state, or a server demand no login.
 """
-_CALLED = *OPTIONAL, "prometheus_metrics"
+_CALLED = *READS, "next_deadline", "prometheus_metrics"
 _WAYS = {"start": "move its code into __init__", "stop": "move its code into close"}
 
 
@@ -40,8 +37,8 @@ def override_findings(cls: type) -> list[str]:
         if name in REFUSED:
             if has_method(cls, name):
                 findings.append(refusal(name))
-        elif name not in _CALLED and (sign := _sign_of_override(cls, name)):
-            findings.append(refusal(name, sign))
+        elif name not in _CALLED and _is_override(cls, name):
+            findings.append(refusal(name, "has @override"))
     return findings
 
 
@@ -66,34 +63,12 @@ def has_method(cls: type, name: str) -> bool:
     )
 
 
-def _sign_of_override(cls: type, name: str) -> str:
-    """Say what shows that a class overrides a method of the contract; empty if nothing does."""
-    if not has_method(cls, name):
-        return ""
+def _is_override(cls: type, name: str) -> bool:
+    """Tell whether a class declares with `@override` that a method is the contract's."""
     owners = [base for base in cls.__mro__ if name in vars(base) and base is not BaseStateMachine]
-    if not owners:
-        return ""
+    if not (owners and has_method(cls, name)):
+        return False
 
     # Only the last class in the MRO counts. The methods before it override the author's own.
-    for function in _layers_of(vars(owners[-1])[name], name):
-        if is_marked(function):
-            return "has @override"
-        # Python gives a method the closure variable `__class__` if it names `super`, in any form.
-        if inspect.isfunction(function) and "__class__" in function.__code__.co_freevars:
-            return "uses super()"
-    return ""
-
-
-def _layers_of(method: object, name: str) -> Iterator[object]:
-    """Yield a method, and each function of the same name that its decorators hold."""
-    layers = [method]
-    for layer in layers:
-        if layer is method or attribute(layer, "__name__") == name:
-            yield layer
-
-        # A decorator without `functools.wraps` has the function only in its closure.
-        held = [attribute(layer, "__wrapped__")]
-        for cell in attribute(layer, "__closure__") or ():
-            with suppress(ValueError):  # the variable has no value yet
-                held.append(cell.cell_contents)
-        layers += [inner for inner in held if inspect.isfunction(inner) and inner not in layers]
+    first_owner = owners[-1]
+    return is_marked(vars(first_owner)[name]) or is_marked(getattr(first_owner, name))

@@ -41,6 +41,11 @@ def close_all(machine: object) -> None:
         db.close()
 
 
+def commit_all(machine: object) -> None:
+    """Commit the `sqlite3` connections of an object that no node runs."""
+    end_transactions(connections_of(machine, slots_of(type(machine))).values(), "commit")
+
+
 def end_transactions(connections: Iterable[Connection], verb: str) -> None:
     """Commit or roll back each open transaction, as `verb` says.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import attrs
 
-from dengine_sm._adapters.simple import SimpleStateMachine, deadlines
+from dengine_sm._adapters.simple import SimpleStateMachine, deadlines, sqlite
 from dengine_sm._adapters.simple.definition import violation
 from dengine_sm._adapters.simple.subclass import runner_of, supplied_to
 from dengine_sm._base.system.clock import ManualClock
@@ -23,14 +23,15 @@ def pass_time(machine: SimpleStateMachine, ms: int) -> None:
 
     Afterwards, `machine.entry` is a new entry that is `ms` later, for the next calls of `apply`.
     The clock begins at the `entry` that the test has assigned, or else at an `elapsed_ms` of 0.
+    As on a node, `sqlite3` connections are committed after `on_deadline`.
 
     Args:
         machine: an object that no node runs, such as `Lease()` or the result of `without_node`.
         ms: the milliseconds that pass. With 0, only what is due already is handled.
 
     Raises:
-        PluginError: `next_deadline` returns a wrong type or a wall-clock time, or `on_deadline`
-            leaves the deadline due.
+        PluginError: the class has only one of the two methods, `next_deadline` returns NaN, a wrong
+            type or a wall-clock time, or `on_deadline` leaves the deadline due.
     """
     if type(ms) is not int:
         raise TypeError(f"ms: expected an int of milliseconds, observed {ms!r:.80}")
@@ -41,7 +42,7 @@ def pass_time(machine: SimpleStateMachine, ms: int) -> None:
     supplied = supplied_to(machine)
     end_ms = (supplied.get("entry") or _START).elapsed_ms + ms
     if deadlines.is_woken(type(machine)):
-        _wake_until(machine, end_ms)  # type: ignore[arg-type]  # `is_woken` has found the methods
+        _wake_until(machine, end_ms)
     _move_to(machine, end_ms)
 
 
@@ -56,12 +57,13 @@ def _require_unit_test(machine: object) -> None:
         raise violation(cls, *findings)
 
 
-def _wake_until(machine: deadlines.HasDeadlines, end_ms: int) -> None:
+def _wake_until(machine: object, end_ms: int) -> None:
     """Call `on_deadline` as an idle node would, at each deadline up to `end_ms`."""
     due_ms = _checked_deadline(machine)
     while due_ms is not None and due_ms <= end_ms:
         entry = _move_to(machine, due_ms)
-        machine.on_deadline()
+        deadlines.wake(machine)
+        sqlite.commit_all(machine)
 
         due_ms = _checked_deadline(machine)
         if due_ms is None or due_ms > entry.elapsed_ms:
@@ -73,7 +75,7 @@ def _wake_until(machine: deadlines.HasDeadlines, end_ms: int) -> None:
         due_ms = end_ms  # the deadline is still due at the last entry
 
 
-def _checked_deadline(machine: deadlines.HasDeadlines) -> int | None:
+def _checked_deadline(machine: object) -> int | None:
     """Call `next_deadline` without `self.entry`, as a node does."""
     supplied = supplied_to(machine)
     entry = supplied.pop("entry", None)

@@ -11,9 +11,11 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from types import CoroutineType
 from typing import Any
 
+from dengine_sm._adapters.deadline_values import whole_deadline
 from dengine_sm._base.reporting.source_lines import defined_at
 from dengine_sm.contract import Entry, LogId, Outcome
 from dengine_sm.entries import Results
+from dengine_sm.errors import ContractViolationError
 from dengine_sm.storage._model import MismatchError, brief
 
 _BYTES = bytes | bytearray | memoryview
@@ -25,6 +27,14 @@ def _is_list(value: object) -> bool:
 
 def _is_value(value: object) -> bool:
     return value is None or isinstance(value, _BYTES)
+
+
+def _is_deadline(result: object) -> bool:
+    try:
+        whole_deadline(result, None)
+    except ContractViolationError:
+        return False
+    return True
 
 
 def _is_scan(found: Any) -> bool:
@@ -52,7 +62,7 @@ _RESULTS: Mapping[str, tuple[str, str, Callable[[Any], bool]]] = {
     "next_deadline": (
         "DET-3",
         "the elapsed_ms of the next expiry, or None",
-        lambda due_ms: due_ms is None or isinstance(due_ms, int | float),
+        _is_deadline,
     ),
     "get": ("READ-3", "bytes, or None for an absent key", _is_value),
     "get_many": (

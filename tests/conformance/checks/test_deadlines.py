@@ -104,7 +104,7 @@ def quickly(check):
         (CachesItsDeadline, "installed a snapshot.*next_deadline"),
         (TakesItsDeadline, "when it is called again"),
         (ForgetsItsExpiries, "installed a snapshot.*expired"),
-        (InSeconds, "next_deadline: returned float"),
+        (InSeconds, "leaves the deadline due"),
         (RejectsAtADeadline, "on_deadline: raised Rejected"),
     ],
 )
