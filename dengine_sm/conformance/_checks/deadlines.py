@@ -38,7 +38,7 @@ def check_deadlines(trial: Trial) -> None:
         trial.partly_tested("on_deadline", "give the workload a command that sets a deadline")
 
 
-def _ask(driver: Driver) -> int | None:
+def ask_deadline(driver: Driver) -> int | None:
     """Call the author's `next_deadline` again, which the node does only after a change."""
     due_ms: int | None = driver.machine.runner.read_as_query(deadlines.deadline_of)
     return due_ms
@@ -115,7 +115,7 @@ class _History:
                 expected,
                 "a deadline that has passed, so a node would append an entry every second",
             )
-        elif (repeated_ms := _ask(self._steady)) != due_ms:
+        elif (repeated_ms := ask_deadline(self._steady)) != due_ms:
             what = "next_deadline() gives another result when it is called again"
             case.add(f"{what}; let it only read the state", repr(due_ms), repr(repeated_ms))
         elif due_ms is not None and self._follows_wall_clock(due_ms, self._log):
@@ -136,4 +136,4 @@ class _History:
 
         shifted = self._case.open(is_noted=False)
         shifted.apply([attrs.evolve(one, time_ms=one.time_ms + _CLOCK_SHIFT_MS) for one in log])
-        return _ask(shifted) == due_ms + _CLOCK_SHIFT_MS
+        return ask_deadline(shifted) == due_ms + _CLOCK_SHIFT_MS

@@ -29,6 +29,7 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from tempfile import mkdtemp
+from traceback import walk_stack
 from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,7 @@ from dengine_sm._base.concurrency.frames import module_of
 from dengine_sm._base.installation import target_distribution, target_packages
 from dengine_sm.conformance._faults.sqlite_functions import replace_functions
 from dengine_sm.conformance._harness.findings import is_stdlib
+from dengine_sm.conformance._subject.calls import deadline_method_in
 from dengine_sm.entries import EntryBlock
 from dengine_sm.storage._server_store import ServerStore
 from dengine_sm.storage._store import StoredEngine
@@ -284,7 +286,9 @@ def _blamed(frame: FrameType | None, excused: set[str], line: int = 0) -> str | 
         return None
 
     number = line if line and not called else author.f_lineno
-    return f"{author.f_code.co_filename}:{number} in {author.f_code.co_qualname}"
+    place = f"{author.f_code.co_filename}:{number} in {author.f_code.co_qualname}"
+    method = deadline_method_in(frame for frame, _ in walk_stack(author))
+    return place if method in ("", author.f_code.co_name) else f"{place}, which {method} calls"
 
 
 def _authors_frame(stack: list[FrameType]) -> FrameType | None:

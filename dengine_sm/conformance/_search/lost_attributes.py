@@ -17,9 +17,10 @@ from functools import partial
 import attrs
 
 from dengine_sm._adapters.capabilities import is_reproducible
+from dengine_sm._adapters.simple.adapter import alarm_of
 from dengine_sm._adapters.simple.attributes import attributes_of
 from dengine_sm._adapters.simple.boundary import authors_object
-from dengine_sm.conformance._harness.findings import Finding
+from dengine_sm.conformance._harness.findings import Finding, Steps
 from dengine_sm.conformance._subject import objects
 from dengine_sm.conformance._subject.divergence import replay
 from dengine_sm.conformance._subject.driver import Reads
@@ -36,17 +37,12 @@ with randomness in a native library, the replicas may agree by chance.
 
 def with_lost_attributes(trial: Trial, finding: Finding) -> Finding:
     """Return a finding with its `cause`, if that is an attribute which a reload changes."""
-    steps = finding.steps
-    if None not in steps and finding.clause.startswith(("SNAP", "CRASH")):
-        # The history does not mark its reloads, so each entry gets one, or each half of a long log.
-        size = 1 if len(steps) <= _SHORT else len(steps) // 2
-        parts = (steps[start : start + size] for start in range(0, len(steps), size))
-        steps = [step for part in parts for step in (*part, None)]
+    steps = steps_with_reloads(finding)
     is_ours = trial.logs_effects or trial.is_only_an_engine
     if None not in steps or is_ours or finding.cause or finding.has_hung:
         return finding
 
-    reads = _reads_named(finding.read)
+    reads = reads_named(finding.read)
     changes: dict[str, str] = {}
 
     def agreed_steps(given: Collection[str]) -> int:
@@ -75,7 +71,19 @@ def with_lost_attributes(trial: Trial, finding: Finding) -> Finding:
     return finding
 
 
-def _reads_named(name: str) -> Reads:
+def steps_with_reloads(finding: Finding) -> Steps:
+    """Return the history of a finding, with marks for the reloads that its clause is about."""
+    steps = finding.steps
+    if None in steps or not finding.clause.startswith(("SNAP", "CRASH")):
+        return steps
+
+    # The history does not mark its reloads, so each entry gets one, or each half of a long log.
+    size = 1 if len(steps) <= _SHORT else len(steps) // 2
+    parts = (steps[start : start + size] for start in range(0, len(steps), size))
+    return [step for part in parts for step in (*part, None)]
+
+
+def reads_named(name: str) -> Reads:
     """Return the query or the `get` with this name, which the workload may lack."""
     if read := re.fullmatch(r"""(handle_query|get)\((b'.*'|b".*")\)""", name):
         with suppress(SyntaxError, ValueError):  # a read of the workload may have any name
@@ -122,6 +130,8 @@ class _Aided(Replicas):
         for attribute, value in attributes_of(authors_object(donor.machine)).items():
             if attribute in self.given:
                 object.__setattr__(authors_object(machine), attribute, value)
+        if (alarm := alarm_of(machine)) is not None:
+            machine.runner.read_as_query(alarm.reset)
 
     def _event(self, name: str) -> str:
         """Return the words for the reload of the replica `name`."""

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from traceback import walk_tb
+from types import FrameType
 
 import attrs
 
+from dengine_sm._adapters.simple.deadlines import deadline_of, wake
 from dengine_sm.conformance._commands.times import shown_time
 from dengine_sm.conformance._harness.findings import Finding
 from dengine_sm.contract import Entry
@@ -32,6 +35,7 @@ _OF_FOUR_METHODS = {
 _OF_THE_ADAPTER = re.compile(rf"(?<![\w./'])({'|'.join(map(re.escape, _OF_FOUR_METHODS))})(?!\w)")
 _AUTHORS_TEXT = re.compile(r"""\bb['"]|\bapply\(|without the rejected |' applies |\Z""")
 """Matches where a line begins to quote a command, a query or an answer, or else its end."""
+_DEADLINE_CALLERS = {wake.__code__: "on_deadline", deadline_of.__code__: "next_deadline"}
 
 
 def with_four_methods(finding: Finding) -> Finding:
@@ -56,6 +60,18 @@ def _renamed(line: str) -> str:
 def _with_query(answer: str) -> str:
     """Rename the read with which an answer may begin. The rest may be any text of the author."""
     return re.sub(r"\Ahandle_query\(", "query(", answer)
+
+
+def deadline_method_in(stack: Iterable[FrameType]) -> str:
+    """Return `on_deadline` or `next_deadline` if the node calls it in a stack; or else empty."""
+    names = (_DEADLINE_CALLERS.get(frame.f_code, "") for frame in stack)
+    return next(filter(None, names), "")
+
+
+def deadline_method_raising(error: BaseException) -> str:
+    """Return the one of those two methods from which an error, or its cause, comes; or empty."""
+    tracebacks = error.__traceback__, getattr(error.__cause__, "__traceback__", None)
+    return deadline_method_in(frame for one in tracebacks for frame, _ in walk_tb(one))
 
 
 class ChunkCall(str):

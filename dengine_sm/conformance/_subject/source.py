@@ -28,6 +28,7 @@ _METHODS = {
     "READ-6": ("prometheus_metrics", "prometheus_metrics", ""),
     "READ": ("get", "get", "get"),
     "SHARE": ("", "", "open_shared_reader"),
+    "DET-3": ("next_deadline on_deadline", "apply_chunk", "write"),
     "DET-1": ("apply query", "apply_chunk", "write"),
     "": ("apply", "apply_chunk", "write"),
 }
@@ -40,7 +41,7 @@ _OF_SNAPSHOTS = "the node's snapshot", "checksum of a snapshot after an install"
 _CLAUSES_OF_CALLS = {
     "START-2": "__init__ start stop open close",
     "APPLY-1": "write",
-    "APPLY-5": "apply apply_chunk flush flush_async last_applied len next_deadline",
+    "APPLY-5": "apply apply_chunk flush flush_async last_applied len next_deadline on_deadline",
     "SNAP-1": "save generate_snapshot_data",
     "SNAP-2": "load apply_snapshot_from_file reset",
     "READ-1": "get get_many scan_prefix view scan",
