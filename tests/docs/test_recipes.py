@@ -53,7 +53,7 @@ def is_constant(statement):
 def test_the_page_prints_the_code_of_the_programs():
     """`test_partitions.py` runs the last section."""
     _, *recipes, _ = PAGE.read_text().split("\n## ")
-    assert len(recipes) == 3
+    assert len(recipes) == 5
 
     for recipe in recipes:
         (program,) = re.findall(r"\]\((\S+\.py)\)", recipe)
