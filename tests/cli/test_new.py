@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from conformance.plugins.stores import PLUGIN
 from support.cli import cli
+from support.shell import Shell
 from support.variants import with_repeats
 
 from dengine_sm.plugins._loader.trial_run import check_machine
@@ -65,6 +66,28 @@ def test_a_new_plugin_is_found_by_name_and_passes_its_kit(tmp_path, flag):
     assert json.loads((tmp_path / "out.json").read_text())["verdict"] == "passed"
 
 
+@pytest.mark.slow
+def test_the_tests_of_a_new_custom_machine_pass_by_the_printed_command(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    steps = cli("new", "test-notes", "--custom").output.splitlines()
+    shell = Shell(tmp_path, Path(sys.executable).parent)
+
+    output = shell.run(f"{steps[2]} -v")
+
+    assert "::test_a_note_is_found_until_it_is_deleted PASSED" in output
+    assert re.search(r"::TestContract::test_det_1\w+ PASSED", output)
+    assert "PytestCollectionWarning" not in output
+
+
+@pytest.mark.parametrize("file", ["test_dengine_sm_mine.py", ".hidden"])
+def test_a_directory_with_a_file_is_left_alone(tmp_path, file):
+    (tmp_path / file).write_text("mine")
+
+    cli("new", "mine", "--custom", "--directory", tmp_path, code=4)
+
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {file: "mine"}
+
+
 def test_a_new_log_is_the_store_that_the_kit_is_tested_on(tmp_path):
     cli("new", "sqlite-log", "--log", "--directory", str(tmp_path))
 
@@ -98,6 +121,7 @@ def test_a_name_that_is_taken_or_odd_is_refused(
     [
         ("my-wallet --custom", "dengine_sm_my_wallet", "MyWallet"),
         ("none --custom", "dengine_sm_none", "MyNone"),
+        ("test-contract --custom", "dengine_sm_test_contract", "MyTestContract"),
         ("zodb --engine", "dengine_sm_zodb", "ZodbEngine"),
         ("engine --engine", "dengine_sm_engine", "MyEngine"),
         ("redis-store --log", "dengine_sm_redis_store", "RedisStore"),
@@ -118,7 +142,7 @@ def test_the_class_hides_no_imported_name(tmp_path, flags):
         cli("new", name, *flags, "--directory", tmp_path / name)
         return "".join(path.read_text() for path in (tmp_path / name).glob("*.py"))
 
-    imports = " ".join(re.findall(r"from (?!mine)\S+ import (.*)", source("mine")))
+    imports = " ".join(re.findall(r"from (?!\w*mine)\S+ import (.*)", source("mine")))
     assert "Rejected" in imports
     for name in {*re.findall(r"\b[A-Z][a-z]\w*", imports)} - {"Machine"}:  # an installed backend
         assert f"class My{name}(" in source(re.sub(r"\B(?=[A-Z])", "-", name).lower())
