@@ -12,6 +12,13 @@ from dengine_sm import SimpleStateMachine
 ROWS_PER_FILL = 10_000
 
 
+class Record:
+    """A small object, which the garbage collector tracks, unlike `bytes`."""
+
+    def __init__(self, value: bytes) -> None:
+        self.value = value
+
+
 def rows_from(first: int, count: int, value_bytes: int) -> dict[bytes, bytes]:
     """Return rows with distinct values."""
     noise = hashlib.shake_128(b"%d" % first).digest(count + value_bytes)
@@ -20,13 +27,18 @@ def rows_from(first: int, count: int, value_bytes: int) -> dict[bytes, bytes]:
     }
 
 
+def records_from(first: int, count: int, value_bytes: int) -> dict[bytes, Record]:
+    """Return the same rows, with each value in an object."""
+    return {key: Record(value) for key, value in rows_from(first, count, value_bytes).items()}
+
+
 class Rows(SimpleStateMachine):
     """A dict, whose commands have the three arguments of `rows_from`."""
 
     snapshot_format = "rows/1"
 
     def __init__(self) -> None:
-        self.rows: dict[bytes, bytes] = {}
+        self.rows: dict[bytes, bytes | Record] = {}
 
     def apply(self, command: bytes) -> None:
         self.rows.update(rows_from(*map(int, command.split())))
@@ -45,6 +57,19 @@ class Rows(SimpleStateMachine):
 
 class ForkableRows(Rows):
     """The same dict, which a child saves."""
+
+    has_forkable_state = True
+
+
+class Records(Rows):
+    """A dict of small objects."""
+
+    def apply(self, command: bytes) -> None:
+        self.rows.update(records_from(*map(int, command.split())))
+
+
+class ForkableRecords(Records):
+    """The same objects, which a child saves."""
 
     has_forkable_state = True
 
