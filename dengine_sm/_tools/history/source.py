@@ -241,7 +241,7 @@ def range_of(source: Source, since: Moment | None, until: Moment | None) -> LogR
 
 
 @contextmanager
-def _despite_damage() -> Iterator[None]:
+def despite_damage() -> Iterator[None]:
     """Ignore errors of a damaged history in the block, but let an unavailable target raise.
 
     Damage after a position must not keep that position from being restored.
@@ -260,7 +260,7 @@ def first_format(source: Source) -> str:
     It differs from `source.format` if a custom machine has changed its version since then.
     """
     if not is_built_in(source.format):
-        with _despite_damage():
+        with despite_damage():
             for block in source.blocks(LogId.ZERO):
                 if change := first_change(block.payloads):
                     return as_custom(change.old)
@@ -281,7 +281,7 @@ def _misdated(source: Source, starts: list[LogId], last: LogPosition) -> int:
     count = 0
     ahead_ms = 0
     now_ms = time.time_ns() // 10**6
-    with _despite_damage():
+    with despite_damage():
         for block in source.blocks(max(start for start in starts if start.index <= last.index)):
             if times := block.times[max(0, last.index + 1 - block.first_index) :]:
                 first = first or times[0]
