@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dengine_sm._base.text.points_in_time import Moment
 from dengine_sm.cli._app import command
+from dengine_sm.cli._moment_options import branch_option, moment_option
 from dengine_sm.cli._node_client import Ask, node_options
 from dengine_sm.cli._output import json_fields, print_json
 from dengine_sm.cli._target import Use, json_option
@@ -103,20 +105,54 @@ def _print(answer: str | bytes) -> None:
     "dengine-sm query free chair",
     "dengine-sm query 'invoice AND paid' --json",
     "dengine-sm query - < query.bin",
+    "dengine-sm query 'owner 7' --at '10m ago' --target ./data --machine locks:Locks",
     "dengine-sm query total --target monday.tar --backend wallet --option cache_bytes=1MB",
 )
 @click.argument("name", type=_utf8)
 @click.argument("arguments", nargs=-1, type=_utf8)
 @click.option("--eventual", is_flag=True, help="Let a custom machine miss the newest commands.")
+@moment_option("--at", "Ask a custom machine's earlier state.")
+@branch_option
 @node_options(Use.READ, runs_code=True)
 @json_option
-def query(name: str, arguments: tuple[str, ...], eventual: bool, ask: Ask, as_json: bool) -> None:
+def query(
+    name: str,
+    arguments: tuple[str, ...],
+    eventual: bool,
+    at: Moment | None,
+    branch: int | None,
+    ask: Ask,
+    as_json: bool,
+) -> None:
     """Run a query of an application, or of a custom state machine.
 
     For an application, it works as `call` does, but refuses a command. For a custom machine, NAME
     is the whole query, or `-` to read it from stdin, and the answer is printed as it is.
+
+    --at replays the log from the last snapshot before that moment, as `history --replay` does, and
+    asks no running node. It prints no answer, and exits with 1, if the code raises, or answers a
+    command differently than the service did. That includes the first answer after the moment, if
+    only that one tests the state. The query's own answer is never recorded, so edited code may give
+    another one than the service would have. With --json, `warning` names the changes that no
+    recorded answer shows.
     """
     data = sys.stdin.buffer.read() if name == "-" else name.encode()
+    if at is not None:
+        if eventual:
+            raise click.UsageError("expected only one of --at and --eventual")
+
+        from dengine_sm.cli._past import query_at
+
+        earlier, warning = query_at(ask.target, data, arguments, at, branch)
+        if as_json:
+            print_json(json_fields(answer=earlier) | ({"warning": warning} if warning else {}))
+        else:
+            _print(earlier)
+        return
+
+    if branch is not None:
+        raise click.UsageError("--branch: expected --at as well")
+
     consistency = ReadConsistency.EVENTUAL if eventual else ReadConsistency.LINEARIZABLE
 
     async def run(client: Client) -> str | bytes:

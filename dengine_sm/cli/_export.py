@@ -12,7 +12,8 @@ import click
 from dengine_sm._base.text import inputs
 from dengine_sm._base.text.points_in_time import Moment
 from dengine_sm.cli._app import command
-from dengine_sm.cli._history_options import moment_option, past_options, read_range
+from dengine_sm.cli._history_options import past_options, read_range
+from dengine_sm.cli._moment_options import moment_option
 from dengine_sm.cli._node_client import Ask
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import json_option

@@ -15,7 +15,7 @@ from dengine_sm.plugins import CliCommand, installed
 FLAGS = {"--machine", "--backend", "--option"}
 
 RUNS_NO_PLUGIN = {
-    *("backends", "new", "restore", "history", "export", "mirror", "keep-backup"),
+    *("backends", "new", "restore", "export", "mirror", "keep-backup"),
     *("config show", "config check"),
     *("peers init", "peers found", "peers member", "peers status", "peers remove"),
 }

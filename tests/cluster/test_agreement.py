@@ -76,6 +76,11 @@ def replay(url, machine, code):
     return cli_json("verify", *words, code=code)[0]
 
 
+def listed_answers(url, machine, code):
+    words = "--target", url, "--machine", f"support.tills:{machine}", "--replay"
+    return [row["answer"] for row in cli_json("history", *words, code=code)]
+
+
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
 def test_the_minority_stops_and_then_loads_the_state_of_the_majority(log, name, serve, on):
     def divergence_from_afar():
@@ -99,13 +104,14 @@ def test_the_minority_stops_and_then_loads_the_state_of_the_majority(log, name, 
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
-def test_the_repair_after_a_tie(serve, monkeypatch):
+def test_the_repair_after_a_tie(log, name, serve, monkeypatch):
     hosts = serve("right", Till), serve("wrong", Dearer)
     assert hosts[1].execute(b"100") == b"90"
 
     refusal, _ = [until(partial(refusal_of, host), interval_s=0.1) for host in hosts]
     for host in hosts:
         host.close()
+    assert [listed_answers(log.url(name), one, 1) for one in ("Till", "Dearer")] == [[], []]
 
     with monkeypatch.context() as once:
         once.setenv("DENGINE_SM__NODE__ACCEPT_REPLAY_UNTIL", str(accepted_index(refusal)))
@@ -121,6 +127,7 @@ def test_a_replay_needs_only_the_right_to_read(log, name, serve):
 
     assert replay(url, "Till", 0)["compared"] == 3
     assert replay(url, "Dearer", 1)["difference"]["host"]
+    assert listed_answers(url, "Till", 0) == ["99", "198", "297"]
 
 
 @contextmanager
