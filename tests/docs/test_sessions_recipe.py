@@ -190,6 +190,18 @@ async def test_a_renewed_session_outlasts_a_stall_of_a_cluster(cluster, trouble)
             assert await host.call(live_on) == ["renewed"]
 
 
+@scenario
+async def test_a_session_ends_on_a_busy_cluster_whose_first_host_was_killed(cluster):
+    first, left = await cluster.start(Sessions, 2)
+    first.kill()
+
+    async with repeating(lambda: propose(left, b"open busy"), pause_s=0, callers=8):
+        await propose(left, b"open silent")
+        await asyncio.sleep(TTL_S + 2 * TICK_S)
+
+        assert await left.call(live_on) == ["busy"]
+
+
 @pytest.mark.parametrize("opened_ms", [0, 1, 499, 777, 60_000])
 def test_a_session_ends_after_its_ttl_and_within_a_tick(opened_ms):
     machine = Sessions()
