@@ -153,7 +153,15 @@ def test_a_durable_machine_with_small_items_passes_snap_4(grow, tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["BurnsANumberOnABadNote", "CachesAnOverdraft"])
 def test_the_report_of_a_trace_names_the_rejected_command(name, tmp_path):
-    trial = Trial(bank_subject(name), "quick", tmp_path)
+    # With examples, the test does not depend on what a release of Hypothesis draws.
+    examples = [
+        b'{"op": "open", "name": "ann", "note": "new"}',
+        b'{"op": "add", "name": "ann", "amount": -3}',
+        b'{"op": "add", "name": "ann", "amount": 1}',
+    ]
+    subject = bank_subject(name)
+    workload = attrs.evolve(subject.workload, commands=examples)
+    trial = Trial(attrs.evolve(subject, workload=workload), "quick", tmp_path)
 
     with pytest.raises(pytest.fail.Exception, match="a rejected command left something in memory"):
         CHECKS["APPLY-5"](None, trial)
