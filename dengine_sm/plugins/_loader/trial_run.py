@@ -27,6 +27,7 @@ from dengine_sm._adapters.capabilities import length_of
 from dengine_sm._adapters.simple.adapter import Adapter
 from dengine_sm._adapters.simple.boundary import authors_object
 from dengine_sm._adapters.simple.forkable import file_findings
+from dengine_sm._adapters.traits import is_application
 from dengine_sm._base.concurrency.frames import current_frames
 from dengine_sm._base.concurrency.loop_thread import run_in_new_loop
 from dengine_sm._base.concurrency.threads import awaited
@@ -173,6 +174,9 @@ def check_machine(
     with scratch_directory("dengine-sm-check-") as root:
         sample = _checked_sample(name, create, root / "structure", mask)
         _refuse_ambiguous_format(sample)
+        # A node does not demand this of a `Machine`, because its data may exist already.
+        if is_thorough and is_application(sample):
+            refuse("state machine", name, attribute(sample, "problems_of_new_state")())
 
         if is_thorough or destroy_method(sample) is not None:
             recipe = None  # a state on a server is always checked, as the server may have changed

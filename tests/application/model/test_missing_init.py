@@ -6,6 +6,7 @@ from typing import Annotated
 
 import pytest
 from support.applications import builder
+from support.cli import cli
 
 from dengine_sm import ConfigError, Machine, Part, Secret, command, connect, query
 from dengine_sm.application.failures import SchemaError
@@ -88,6 +89,16 @@ async def test_a_start_names_the_missing_call(tmp_path, caplog, cls, methods):
         await builder(cls, tmp_path).build().start()
 
     assert "rebuilding" not in caplog.text
+
+
+def test_check_names_the_missing_call(tmp_path, monkeypatch):
+    source = "from dengine_sm import Machine\nclass Shop(Machine):\n    def __init__(self): pass\n"
+    (tmp_path / "forgetful.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    result = cli("check", "forgetful:Shop", code=3)
+
+    assert ADVICE + "Shop.__init__" in result.output
 
 
 def test_the_corrected_class_serves_the_directory_of_a_refused_one(tmp_path):
