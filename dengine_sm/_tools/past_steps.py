@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -10,11 +9,13 @@ from typing import NamedTuple, TypeAlias
 
 from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._adapters.simple.adapter import Adapter, alarm_of
+from dengine_sm._base.codec import decode_next, encode
 from dengine_sm._tools.replay_loop import Applied
 from dengine_sm.contract import ApplyResult, Entry
 from dengine_sm.entries import EntryBlock
 from dengine_sm.errors import ContractViolationError, QueryError
 from dengine_sm.files import storage_errors
+from dengine_sm.log._envelopes import Envelope
 from dengine_sm.node._reads.reads import answer_of
 
 Answer: TypeAlias = bytes | str
@@ -54,9 +55,8 @@ class Stepper:
         self._can = can
         self._alarm = alarm_of(can.machine)
         if isinstance(can.machine, Adapter):
-            # At each turn from commands to queries, the runner looks through the attributes, for
-            # the test of its next snapshot. A replay takes none, and would turn at every entry.
-            vars(can.machine.runner).update(before_other_call=lambda: None)
+            # The runner would otherwise look through the attributes before the query of each entry.
+            can.machine.runner.will_save = False
 
         self._query = query
         self._observed: list[tuple[bool, tuple[Answer, Answer] | None]] = []
@@ -70,7 +70,7 @@ class Stepper:
         try:
             return answer_of(self._query, self._can)
         except (QueryError, ContractViolationError) as exc:  # it may work in another state
-            return str(exc)
+            return str(exc).encode(errors="backslashreplace").decode()
 
     def _is_due(self, entry: Entry) -> bool:
         # An adapter's `next_deadline` is when to wake it, which is later for a deadline left due.
@@ -127,7 +127,7 @@ class Stepper:
                     decisions.get(position, ""),
                     bool(entries.payloads[position]),
                     result.succeeded,
-                    result.value,
+                    None if result.value is None else bytes(result.value),
                     was_due,
                     change,
                 )
@@ -144,11 +144,21 @@ class Backlog:
         """Append steps."""
         if steps:
             with storage_errors(self._path, "write"), open(self._path, "ab") as file:
-                pickle.dump([*map(tuple, steps)], file)
+                file.write(encode([*map(_row_of, steps)]))
             self._batches += 1
 
     def __iter__(self) -> Iterator[Step]:
         if self._batches:
             with storage_errors(self._path, "read"), open(self._path, "rb") as file:
                 for _ in range(self._batches):
-                    yield from map(Step._make, pickle.load(file))  # noqa: S301 - its own file
+                    yield from map(_step_of, decode_next(file))
+
+
+def _row_of(step: Step) -> tuple[bool, tuple[object, ...]]:
+    return type(step.stored) is Envelope, tuple(step)
+
+
+def _step_of(row: tuple[bool, Sequence[object]]) -> Step:
+    is_envelope, fields = row
+    step = Step._make(fields)
+    return step._replace(stored=Envelope(step.stored)) if is_envelope else step

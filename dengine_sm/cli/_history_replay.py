@@ -180,7 +180,7 @@ def _text_fields(name: str, answer: Answer | None) -> Json:
     if answer is None:
         return {name: None}
     if isinstance(answer, str):
-        error, _ = masked_text(answer.encode(errors="backslashreplace"))
+        error, _ = masked_text(answer.encode())
         return {name: None, f"{name}_error": error}
 
     text, encoding = masked_text(answer)
