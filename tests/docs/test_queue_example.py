@@ -15,7 +15,7 @@ from dengine_sm_queue.machine import JobQueue
 from dengine_sm_queue.messages import Ack, Claim, Enqueue
 from msgspec.json import encode
 from support.effort import EFFORT
-from support.polling import until_async
+from support.polling import until, until_async
 from support.shell import Shell
 from support.virtual_time import VirtualStore
 from support.wallets import crash, node_of
@@ -249,3 +249,22 @@ def test_the_workers_of_the_readme_run(shell):
         assert shell.run(ack) == "true"
 
         assert shell.run("python -W error worker.py") == "send the invoice"
+
+
+@pytest.mark.slow
+def test_the_readme_shows_why_a_job_ran_twice(shell):
+    with shell.node("--backend queue --target data/"):
+        address = shell.variables["DENGINE_SM_TARGET"]
+        with connect(JobQueueV3, f"http://{address}") as connection:
+            queue = QueueClient(connection)
+            queue.enqueue("mail")
+            slow = queue.claim(lease_ms=50)
+            until(lambda: queue.counts().ready)
+            queue.ack(queue.claim())
+            queue.ack(slow)
+
+        steps, changes, earlier = map(shell.run, block_with(README, "--replay").splitlines())
+
+    assert re.search(r'(?s)"attempt":1.*\(on_deadline\).*"attempt":2.*-> true.*-> false', steps)
+    assert re.search(r'(?m)^ +4 .*on_deadline.*\n.* => {"ready":1,"leased":0}', changes)
+    assert earlier.endswith('{"ready":0,"leased":1}')
