@@ -140,6 +140,17 @@ def test_run_serves_while_its_child_saves_and_a_stop_ends_the_child(gate):
     assert "DeprecationWarning" not in errors()
 
 
+def test_a_child_outlasts_the_operator_who_has_asked_for_its_snapshot(gate):
+    with served() as node:
+        node.add()
+        with held_child(node, gate):
+            pass
+
+        node.add()
+        gate.open()
+        until(lambda: saved() == [b"1"])
+
+
 def test_the_threads_of_a_log_on_a_server_allow_a_fork(gate, any_url):  # noqa: F811 - the fixture
     with served(target=any_url) as node:
         node.add_and_save()
@@ -148,11 +159,26 @@ def test_the_threads_of_a_log_on_a_server_allow_a_fork(gate, any_url):  # noqa: 
     assert BY_ITSELF not in errors()
 
 
+WARM_UP = """
+has_served = threading.Event()
+thread = threading.Thread(target=has_served.wait)
+thread.start()
+
+class Plugin(Counter):
+    def apply(self, command):
+        if command == b"add":
+            has_served.set()
+            thread.join()
+        return super().apply(command)
+"""
+"""A plugin whose thread runs while the log opens, and ends at the first command."""
+
+
 def test_the_threads_of_peers_allow_a_fork(gate, tmp_path):
     with local_peers(tmp_path / "peers") as peers:
         peers.init()
         peers.start(1, 2)
-        with served(target=peers.url(0)) as node:
+        with served(WARM_UP, target=peers.url(0)) as node:
             node.add_and_save()
 
     assert gate.child()
@@ -196,19 +222,10 @@ def test_beside_a_foreign_thread_the_node_saves_by_itself_and_names_it_once(gate
 
 
 def test_the_node_forks_again_once_a_foreign_thread_has_ended(gate):
-    plugin = """
-has_worked = threading.Event()
-thread = threading.Thread(target=has_worked.wait)
-thread.start()
-
-class Plugin(Counter):
-    def apply(self, command):
-        if super().apply(command) == b"2":
-            has_worked.set()
-            thread.join()
-"""
-    with served(plugin) as node:
-        node.add_and_save()
+    with served(WARM_UP) as node:
+        with connect(Counter, node.address) as db:
+            db.execute(b"another command")
+        cli("snapshot", "--target", node.address)
         assert gate.child() is None
 
         node.add_and_save()

@@ -21,6 +21,7 @@ import time
 from pathlib import Path
 
 from dengine_sm import __version__
+from dengine_sm._bundled.logs import claim
 from dengine_sm.errors import ConfigError, CorruptionError, DEngineError, StorageError
 from dengine_sm_etcd._peers.directory import Directory, Record, is_locked, is_open_as, lock
 from dengine_sm_etcd._peers.host import checked_record, directory_of, on_this_host
@@ -132,7 +133,9 @@ class _Launcher:
             except (DEngineError, OSError) as exc:  # with a full disk, the host can be a client
                 self._warn(exc)
 
-            threading.Thread(target=self._watch, name="dengine_sm keeper", daemon=True).start()
+            watcher = threading.Thread(target=self._watch, name="dengine_sm keeper", daemon=True)
+            claim(watcher)
+            watcher.start()
             self._is_watching = True
 
     def _watch(self) -> None:
