@@ -13,7 +13,8 @@ differs once the histories do.
 
 If the feed does not have the cursor, the follower gets a *resync*: all items, in place of changes.
 That happens to a new follower, to one that is too late, and to one that has read a change which a
-restore has undone. A resync is one answer, for which commands wait.
+restore has undone. A resync is one answer, for which commands wait. Over a server's address, it may
+not exceed `[server] max_answer_bytes`, so raise that limit if your items take more than 20 MiB.
 
 - Store the cursor with your copy, in one transaction, and pass it to `follow` at the next start.
 - Do not connect with `max_staleness_s`, because a host that lags would answer with a resync.
