@@ -1,8 +1,9 @@
 """Asks a custom machine about its past, for `query --at` and `history --replay`.
 
 Only entries of the code's own version, or of one in its `same_commands_as`, are replayed. Each
-answer since the snapshot is compared with the recorded one. Do not replace this by a restore and a
-temporary node: a restore drops a shared log's checksum that spans its last entry.
+answer since the snapshot is compared with the one that its caller got; see `history/testimony.py`.
+Do not replace this by a restore and a temporary node: a restore drops a shared log's checksum that
+spans its last entry.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import sys
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import attrs
@@ -18,14 +20,17 @@ import attrs
 from dengine_sm._adapters.capabilities import Capabilities
 from dengine_sm._base.format_names import as_declared, is_older, other_machine, without_version
 from dengine_sm._base.text.points_in_time import Moment
+from dengine_sm._tools.history.shared_log import OnServers
 from dengine_sm._tools.history.source import (
     OLDEST,
+    LogPosition,
     LogRange,
     Source,
     despite_damage,
     first_format,
     range_of,
 )
+from dengine_sm._tools.history.testimony import Testimony
 from dengine_sm._tools.past_steps import Answer, Backlog, Step, Stepper
 from dengine_sm._tools.recover import scratch_for
 from dengine_sm._tools.replay_loop import Applied, Beginning, OtherRules, Replay, replay_from
@@ -43,11 +48,13 @@ Report = Callable[[int], object]
 """A progress callback, which gets the size of the commands that were replayed."""
 
 _STEPS_AT_ONCE = 128
-"""How many entries are applied between two looks at their steps, which may have large answers."""
+"""How many entries are applied between two looks at their steps, at most."""
 _LATER_ENTRIES = 10_000
 """How far beyond the wanted entries a replay looks for a value that tests their state."""
+_NEXT_ENTRIES = 100
+"""How far it goes in any case, because a value that agrees may be a constant."""
 _CHECKSUM_MS = 3000
-"""How far beyond them a shared log is replayed in any case, because a checksum may span both."""
+"""How far beyond them a shared log is replayed, because a checksum may span both."""
 _VOTE_MS = 60_000
 """How far beyond them a shared log is read for their checksums, and for the votes of hosts."""
 
@@ -65,8 +72,12 @@ class Findings:
     """Whether a machine with deadlines has applied any entry."""
     difference: Told | None
     """The first answers that differ. They follow the wanted entries if no value lies in between."""
+    later_difference: Told | None
+    """Answers that differ only after a value has agreed with the last wanted state."""
+    objection: Testimony | None
+    """A differing checksum that may not be what callers have got, or that has lost a vote."""
     next_snapshot: int
-    """The log index of the first retained snapshot after `difference`; 0 if there is none."""
+    """The log index of the first snapshot after `difference`, if the code can use it; else 0."""
     failure: str
     """A description of the exception that the code has raised at a wanted entry, if any."""
     other_rules: OtherRules | None
@@ -105,13 +116,14 @@ class Past:
             ConfigError: the history lacks that moment, or the code lacks the rules of its entries.
         """
         log_range = range_of(self._history, None, moment)
-        self._require_rules(log_range, "a moment from log index {} on")
+        self._require_rules(log_range, self._later_moment)
         return log_range
 
     def range_between(self, since: Moment | None, until: Moment | None) -> LogRange:
         """Return the entries after `since` up to `until`, and raise as `range_at` does.
 
-        Without `since`, they begin at the first snapshot that the code can use.
+        Without `since`, they begin at the first snapshot that the code can use. In any case, they
+        begin at a converted snapshot instead of converting its predecessor again.
         """
         log_range = range_of(self._history, since or OLDEST, until)
         if since is None and self._other_rules(log_range) is not None:
@@ -119,11 +131,25 @@ class Past:
             if usable is not None and usable.index < log_range.last.index:
                 log_range = range_of(self._history, Moment(usable.index), until)
 
-        self._require_rules(log_range, "--since {}")
+        self._require_rules(log_range, self._later_beginning)
+
+        if log_range.snapshot and as_declared(log_range.format) not in self._versions.alike:
+            converted = self._first_start_from(log_range.snapshot_index + 1)
+            if converted is not None and converted.index <= log_range.last.index:
+                log_range = range_of(self._history, Moment(converted.index), until)
+                self._require_rules(log_range, self._later_beginning)
         return log_range
 
-    def _require_rules(self, log_range: LogRange, later_range: str) -> None:
-        """Refuse a range before its snapshot is loaded; `later_range` advises on a log index."""
+    def _later_moment(self, usable: LogId, log_range: LogRange) -> str:
+        # The snapshot of an earlier version is usable only from the version entry on.
+        is_alike = self._version_at(usable) in self._versions.alike
+        return f"a moment from log index {usable.index + (0 if is_alike else 1)} on"
+
+    def _later_beginning(self, usable: LogId, log_range: LogRange) -> str:
+        return f"--since {usable.index + 1}" if usable.index < log_range.last.index else ""
+
+    def _require_rules(self, log_range: LogRange, advise: Callable[[LogId, LogRange], str]) -> None:
+        """Refuse a range before its snapshot is loaded; `advise` gets a later, usable snapshot."""
         entry = self._other_rules(log_range)
         if entry is None:
             return
@@ -135,7 +161,7 @@ class Past:
 
         usable = self._first_usable()
         is_later = usable is not None and usable.index > log_range.snapshot_index
-        advice = later_range.format(usable.index + 1) if usable and is_later else ""
+        advice = advise(usable, log_range) if usable and is_later else ""
         raise OtherRulesError(entry, own, advice)
 
     def _other_rules(self, log_range: LogRange) -> OtherRules | None:
@@ -160,15 +186,20 @@ class Past:
         change = None if block is None else change_in(block.payloads[0])
         return change.new if change is not None and change.leaves(version) else version
 
+    def _version_at(self, start: LogId) -> str:
+        snapshot = self._history.snapshot(start)
+        return as_declared(snapshot.metadata.format if snapshot else first_format(self._history))
+
+    def _first_start_from(self, index: int) -> LogId | None:
+        return next((start for start in self._history.starts() if start.index >= index), None)
+
     def _first_usable(self) -> LogId | None:
         """Return the oldest snapshot after which the code has the rules of the next entry."""
         versions = self._versions
         found: dict[LogId, str] = {}
 
         def is_late_enough(start: LogId) -> bool:
-            snapshot = self._history.snapshot(start)
-            format = snapshot.metadata.format if snapshot else first_format(self._history)
-            found[start] = self._version_after(start, as_declared(format))
+            found[start] = self._version_after(start, self._version_at(start))
             return found[start] in versions.alike or is_older(versions.own, found[start])
 
         # Versions only rise, so a binary search finds it. That saves a shared log's downloads.
@@ -180,8 +211,8 @@ class Past:
     # Replaying them
 
     @contextmanager
-    def _replay(self, log_range: LogRange) -> Iterator[tuple[Replay, Path]]:
-        """Yield a replay at the snapshot of a range, and a temporary directory."""
+    def _replay(self, log_range: LogRange) -> Iterator[tuple[Replay, _Entries, Path]]:
+        """Yield a replay at the snapshot of a range, its entries, and a temporary directory."""
         source = self._source
         require_options_to_replay(source, log_range.read_options())
 
@@ -192,8 +223,37 @@ class Past:
             replay_from(beginning, source, Moment(0), scratch / "replay") as replay,
         ):
             replay.needs_rules = True
-            replay.answers.hears_votes = True
-            yield replay, scratch
+            replay.answers.rely_on(self._testimonies(beginning, log_range.last))
+            entries = _Entries(replay, beginning, partial(self._reloads, beginning), scratch)
+            yield replay, entries, scratch
+
+    def _reloads(self, beginning: Beginning) -> list[LogId]:
+        """Return the last snapshot of each earlier version, and the first of its successor."""
+        starts = [start for start in self._history.starts() if start > beginning.log_id]
+        version = beginning.version
+        reloads: list[LogId] = []
+
+        def has_left(version: str, start: LogId) -> bool:
+            return self._version_at(start) != version
+
+        with despite_damage():  # without a snapshot, the answers still test the carried state
+            while starts and version != self._versions.own:
+                count = bisect_left(starts, True, key=partial(has_left, version))
+                reloads += starts[:count][-1:]
+                if count == len(starts):
+                    break
+
+                first, *starts = starts[count:]
+                if (version := self._version_at(first)) not in self._versions.alike:
+                    break
+                reloads.append(first)
+        return reloads
+
+    def _testimonies(self, beginning: Beginning, last: LogPosition) -> list[Testimony]:
+        if not isinstance(self._history, OnServers) or last.index == beginning.log_id.index:
+            return []
+        end = LogPosition(last.index + _LATER_ENTRIES, last.time_ms + _VOTE_MS)
+        return self._history.testimonies(beginning.log_id, beginning.version, end)
 
     def ask(
         self, log_range: LogRange, query: bytes, report: Report
@@ -203,8 +263,8 @@ class Past:
         Raises:
             QueryError: the machine refuses the query, although nothing stands against its state.
         """
-        with self._replay(log_range) as (replay, _):
-            for applied in replay.run(replay.blocks_until(log_range.last.index)):
+        with self._replay(log_range) as (replay, entries, _):
+            for applied in replay.run(entries.until(log_range.last.index)):
                 report(_size_of(applied))
 
             answer = None
@@ -214,7 +274,7 @@ class Past:
                     answer = answer_of(query, Capabilities.of(replay.machine, replay.name))
                 except QueryError as exc:
                     refusal = exc
-            findings = self._conclude(replay, log_range)
+            findings = self._conclude(replay, entries, log_range)
 
         if findings.difference is not None:
             return None, findings
@@ -235,7 +295,7 @@ class Past:
         step's command. It gets no step from the first difference on. With a `query`, it gets only
         the steps that change its answer.
         """
-        with self._replay(log_range) as (replay, scratch):
+        with self._replay(log_range) as (replay, entries, scratch):
             answers = replay.answers
 
             def pass_on(steps: Iterable[Step]) -> None:
@@ -243,14 +303,14 @@ class Past:
                     if answers.precedes_difference(step.log_index):
                         on_step(step, answers.confirms(step.log_index))
 
-            for applied in replay.run(replay.blocks_until(log_range.first.index)):
+            for applied in replay.run(entries.until(log_range.first.index)):
                 report(_size_of(applied))
             if replay.has_ended:
-                return b"", self._conclude(replay, log_range)
+                return b"", self._conclude(replay, entries, log_range)
 
             stepper = Stepper(Capabilities.of(replay.machine, replay.name), query)
             backlog = Backlog(scratch / "backlog")
-            blocks = _in_pieces(replay.blocks_until(log_range.last.index))
+            blocks = _in_pieces(entries.until(log_range.last.index, stepper.ask_again))
             for applied in replay.run(blocks, stepper.apply):
                 report(_size_of(applied))
                 if answers.has_ranges:  # any later record may still dispute these answers
@@ -260,11 +320,11 @@ class Past:
                 if answers.difference is not None:
                     break
 
-            findings = self._conclude(replay, log_range)
+            findings = self._conclude(replay, entries, log_range)
             pass_on(backlog)
             return stepper.answer, findings
 
-    def _conclude(self, replay: Replay, log_range: LogRange) -> Findings:
+    def _conclude(self, replay: Replay, entries: _Entries, log_range: LogRange) -> Findings:
         """Compare what follows the wanted entries and bears on them, and return the findings."""
         answers = replay.answers
         last = log_range.last.index
@@ -276,16 +336,12 @@ class Past:
         other_rules = replay.other_rules
         if has_entries and answers.difference is None:
             with despite_damage():
-                _look_ahead(replay, log_range)
+                _look_ahead(replay, entries, log_range)
 
         difference = answers.difference
+        later_difference = None
         if difference and difference.first > last and answers.confirms_value_since(last):
-            difference = None
-
-        next_snapshot = 0
-        if difference is not None:
-            later = (start.index for start in self._history.starts())
-            next_snapshot = next((index for index in later if index >= difference.last), 0)
+            difference, later_difference = None, difference
 
         has_deadlines = Capabilities.of(replay.machine, replay.name).next_deadline is not None
         return Findings(
@@ -294,14 +350,91 @@ class Past:
             last_value=answers.last_value(last),
             may_have_deadlines=has_deadlines and has_entries,
             difference=difference,
-            next_snapshot=next_snapshot,
+            later_difference=later_difference,
+            objection=answers.objection(),
+            next_snapshot=0 if difference is None else self._usable_from(difference.last),
             failure=failure,
             other_rules=other_rules,
         )
 
+    def _usable_from(self, index: int) -> int:
+        """Return the index of the first snapshot from `index` on, if the code can go on there."""
+        alike = self._versions.alike
+        with despite_damage():
+            if (start := self._first_start_from(index)) is not None:
+                version = self._version_at(start)
+                if version in alike and self._version_after(start, version) in alike:
+                    return start.index
+        return 0
 
-def _look_ahead(replay: Replay, log_range: LogRange) -> None:
-    """Go on after a range, until a value has tested its last state, and its checksums are read.
+
+class _Entries:
+    """The entries of a replay, which loads the snapshots around a change of version as hosts do.
+
+    A host rebuilds its state from the last snapshot of the old version, and then adopts the common
+    state. Both may differ from a state that the same code has carried through all earlier entries.
+
+    Args:
+        replay: is at `beginning`.
+        beginning: the history, and the first state.
+        find_reloads: returns these snapshots. It may download some, so it is called late.
+        scratch: a directory for their copies.
+    """
+
+    def __init__(
+        self,
+        replay: Replay,
+        beginning: Beginning,
+        find_reloads: Callable[[], list[LogId]],
+        scratch: Path,
+    ) -> None:
+        self._replay = replay
+        self._history = beginning.history
+        self._find_reloads = find_reloads
+        self._scratch = scratch
+        self._reloads: list[LogId] | None = None
+
+        later = (start.index for start in self._history.starts() if start > beginning.log_id)
+        self._next_snapshot = next(later, sys.maxsize)
+
+    def until(
+        self, last: int, on_reload: Callable[[], object] = lambda: None
+    ) -> Iterator[EntryBlock]:
+        """Yield the unread entries up to a log index; apply each block before the next."""
+        for block in self._replay.blocks_until(last):
+            rest = block
+            while (count := self._count_before_reload(rest)) < len(rest):
+                if count:
+                    yield EntryBlock.of(rest[:count])
+                    rest = EntryBlock.of(rest[count:])
+                self._reload()
+                on_reload()
+            yield rest
+
+    def until_reload(self) -> Iterator[EntryBlock]:
+        """Yield the unread entries that can still test the present state."""
+        for block in self._replay.blocks_until(sys.maxsize):
+            if (count := self._count_before_reload(block)) < len(block):
+                if count:
+                    yield EntryBlock.of(block[:count])
+                return
+            yield block
+
+    def _count_before_reload(self, block: EntryBlock) -> int:
+        if self._reloads is None and block.last_id.index > self._next_snapshot:
+            self._reloads = self._find_reloads()
+        return self._reloads[0].index + 1 - block.first_index if self._reloads else len(block)
+
+    def _reload(self) -> None:
+        assert self._reloads
+        start = self._reloads.pop(0)
+        snapshot = self._history.snapshot(start)
+        assert snapshot is not None
+        self._replay.install(snapshot, self._scratch / f"snapshot-{start.index}")
+
+
+def _look_ahead(replay: Replay, entries: _Entries, log_range: LogRange) -> None:
+    """Go on after a range, until a value has tested its last state, and its checksums are whole.
 
     Only such a value can reveal an edited `on_deadline`, or a command without an answer.
     """
@@ -312,21 +445,16 @@ def _look_ahead(replay: Replay, log_range: LogRange) -> None:
         is_open = not (replay.has_ended or answers.confirms_value_since(last.index))
         return is_open and index <= last.index + _LATER_ENTRIES
 
-    if not (answers.has_ranges or wants_value(last.index)):
-        return
-
-    for block in replay.blocks_until(sys.maxsize):
+    for block in entries.until_reload():
         later_ms = block.times[0][0] - last.time_ms
-        awaits_checksums = answers.has_ranges and later_ms <= _VOTE_MS
-        if answers.difference is not None:
-            return
-        if not (awaits_checksums or wants_value(block.first_index)):
+        may_share_checksum = answers.has_ranges and later_ms <= _CHECKSUM_MS
+        is_next = block.first_index <= last.index + _NEXT_ENTRIES
+        is_wanted = is_next or may_share_checksum or wants_value(block.first_index)
+        if answers.difference or not is_wanted:
             return
 
-        may_share_checksum = answers.has_ranges and later_ms <= _CHECKSUM_MS
-        if may_share_checksum or not answers.confirms_value_since(last.index):
-            for _ in replay.run([block]):
-                pass
+        for _ in replay.run([block]):
+            pass
 
 
 def _start_of(log_range: LogRange) -> LogId:

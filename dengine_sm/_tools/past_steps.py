@@ -21,6 +21,9 @@ from dengine_sm.node._reads.reads import answer_of
 Answer: TypeAlias = bytes | str
 """The answer of a query, or the text of its error."""
 
+_BYTES_AT_ONCE = 4 << 20
+"""`Stepper.apply` returns once its answers, and those of the query, have this size."""
+
 
 class Step(NamedTuple):
     """What one entry has done in a replay."""
@@ -61,8 +64,14 @@ class Stepper:
         self._query = query
         self._observed: list[tuple[bool, tuple[Answer, Answer] | None]] = []
         """For each entry of the latest `apply`: whether a deadline was due, and the change."""
+        self._size_bytes = 0
+        """The size of the answers that the latest `apply` has kept."""
         self.answer = self._ask()
         """The query's answer for the present state."""
+
+    def ask_again(self) -> None:
+        """Note that the state was replaced, so that this counts as no entry's change."""
+        self.answer = self._ask()
 
     def _ask(self) -> Answer:
         if self._query is None:
@@ -81,14 +90,17 @@ class Stepper:
         due_ms = None if next_deadline is None else next_deadline()
         return due_ms is not None and due_ms <= entry.elapsed_ms
 
-    def _observe(self, was_due: bool) -> None:
+    def _observe(self, was_due: bool, result: ApplyResult) -> None:
         before = self.answer
         self.answer = self._ask()
-        self._observed.append((was_due, None if before == self.answer else (before, self.answer)))
+        change = None if before == self.answer else (before, self.answer)
+        self._observed.append((was_due, change))
+        self._size_bytes += len(result.value or b"") + (len(self.answer) if change else 0)
 
     async def apply(self, entries: EntryBlock, results: list[ApplyResult]) -> None:
-        """Apply entries one at a time, and add their results to a list."""
+        """Apply entries one at a time, and add their results to a list, until that is large."""
         self._observed.clear()
+        self._size_bytes = 0
         machine = self._can.machine
         if isinstance(machine, Adapter):
             # Two switches of threads for each entry would take most of the time.
@@ -100,8 +112,10 @@ class Stepper:
         for position, entry in enumerate(entries):
             was_due = self._is_due(entry)
             (result,) = await machine.apply_chunk(entries[position : position + 1])
-            self._observe(was_due)
+            self._observe(was_due, result)
             results.append(result)
+            if self._size_bytes >= _BYTES_AT_ONCE:
+                return
 
     def _apply_in_thread(
         self, machine: Adapter, entries: EntryBlock, results: list[ApplyResult]
@@ -109,8 +123,10 @@ class Stepper:
         for entry in entries:
             was_due = self._is_due(entry)
             (result,) = machine.runner.apply_all([entry])
-            self._observe(was_due)
+            self._observe(was_due, result)
             results.append(result)
+            if self._size_bytes >= _BYTES_AT_ONCE:
+                return
 
     def steps_of(self, applied: Applied) -> Iterator[Step]:
         """Yield the wanted steps among the entries of the latest `apply`."""

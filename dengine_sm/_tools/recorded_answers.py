@@ -9,12 +9,14 @@ a rejection, the answer of a query, or what `on_deadline` has done.
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Generator, Iterable, Sequence
 from pathlib import Path
 
 from dengine_sm._base.text.points_in_time import Moment
 from dengine_sm._tools.history.shared_log import OnServers
 from dengine_sm._tools.history.source import InDirectory, Source
+from dengine_sm._tools.history.testimony import Testimony
 from dengine_sm.contract import ApplyResult, LogId
 from dengine_sm.entries import EntryBlock
 from dengine_sm.files import storage_errors
@@ -66,10 +68,14 @@ class RecordedAnswers:
 
         Such a checksum is compared only after its last entry, and several hosts may report one.
         """
-        self.hears_votes = False
-        """Whether to compare the checksums too with which hosts have disputed a reported one."""
 
         self._history = history
+        self._testimonies: defaultdict[Told, list[Testimony]] | None = None
+        """What each checksum stands for; None lets every checksum count for all its entries."""
+        self._objections: list[Testimony] = []
+        """The checksums that differ from the replay, and do not show it to be wrong."""
+        self._is_command = bytearray()
+        """One byte for each of `_kinds`."""
         self._start = start
         self._since = since
         self._formats = [*formats]
@@ -96,11 +102,24 @@ class RecordedAnswers:
         """Whether the answers are found only by reading the log beyond their entries."""
         return isinstance(self._history, OnServers)
 
+    def rely_on(self, testimonies: Iterable[Testimony]) -> None:
+        """Let a checksum count only as its testimony says; call this before the first entry.
+
+        The checksums that a directory has got from a shared log have none, and confirm nothing.
+        """
+        self._testimonies = defaultdict(list)
+        for testimony in testimonies:
+            self._testimonies[testimony.told].append(testimony)
+        for told in self._testimonies:
+            self._comparison.hear(told)
+
     def blocks(self) -> Generator[EntryBlock]:
         """Yield the entries after the snapshot, and take in their recorded answers."""
         history = self._history
-        if isinstance(history, OnServers):
-            yield from history.blocks(self._start, self._comparison.hear, self._hear_vote)
+        if isinstance(history, OnServers) and self._testimonies is not None:
+            yield from history.blocks(self._start)
+        elif isinstance(history, OnServers):
+            yield from history.blocks(self._start, self._comparison.hear)
         elif isinstance(history, InContinuousBackup):
             self._read_notes(self._scratch)
             with history.passing_notes(self._add_notes):
@@ -111,10 +130,6 @@ class RecordedAnswers:
                 self.has_ranges = True
                 self._comparison.hear(told)
             yield from history.blocks(self._start)
-
-    def _hear_vote(self, told: Told) -> None:
-        if self.hears_votes:
-            self._comparison.hear(told)
 
     def _add_notes(self, notes: bytes) -> None:
         if notes:
@@ -139,6 +154,7 @@ class RecordedAnswers:
                 continue
 
             self._kinds.append(_NOTHING)
+            self._is_command.append(bool(command))
             if not command:
                 continue
 
@@ -158,11 +174,26 @@ class RecordedAnswers:
     def _note_range(self, told: Told, is_equal: bool) -> None:
         if told.first < self._first:
             return
-        answers = self._comparison.checksums(told.first, told.last)
-        for offset, answer in enumerate(answers, told.first - self._first):
+
+        for testimony in self._testimonies_of(told):
+            if is_equal or testimony.is_binding:
+                for indexes in testimony.confirms:
+                    self._note_compared(indexes)
+
+            if not is_equal and testimony.is_binding:
+                self.difference = min(self.difference or told, told)
+            elif not is_equal:
+                self._objections.append(testimony)
+
+    def _testimonies_of(self, told: Told) -> list[Testimony]:
+        if self._testimonies is None:
+            return [Testimony(told, (range(told.first, told.last + 1),), is_binding=True)]
+        return self._testimonies.get(told) or [Testimony(told)]
+
+    def _note_compared(self, indexes: range) -> None:
+        answers = self._comparison.checksums(indexes[0], indexes[-1])
+        for offset, answer in enumerate(answers, indexes[0] - self._first):
             self._kinds[offset] = self._kind_of(answer)
-        if not is_equal:
-            self.difference = min(self.difference or told, told)
 
     def _kind_of(self, checksum: int) -> int:
         return self._kinds_by_checksum.get(checksum, _VALUE)
@@ -178,6 +209,18 @@ class RecordedAnswers:
     def has_compared_value(self) -> bool:
         """Whether a compared answer was a value, whether or not it has differed."""
         return _VALUE in self._kinds
+
+    def objection(self) -> Testimony | None:
+        """Return the first differing checksum that is no `difference`, and leaves an answer open.
+
+        That of an outvoted host whose callers have got those answers comes before any other.
+        """
+        standing = [one for one in self._objections if self._has_open_answer(one.told)]
+        return min(standing, key=lambda one: (not one.confirms, one.told), default=None)
+
+    def _has_open_answer(self, told: Told) -> bool:
+        offsets = range(told.first - self._first, told.last + 1 - self._first)
+        return any(self._is_command[one] and self._kinds[one] == _NOTHING for one in offsets)
 
     def precedes_difference(self, index: int) -> bool:
         """Tell whether no answer has differed up to a log index."""

@@ -38,7 +38,10 @@ from dengine_sm.plugins._locations.parsing import Location
 from dengine_sm.snapshots import PublishedSnapshot, sessions_in
 
 Apply: TypeAlias = Callable[[EntryBlock, list[ApplyResult]], Coroutine[None, None, None]]
-"""Applies entries, and adds their results to a list, which thus outlasts an exception."""
+"""Applies entries, and adds their results to a list, which thus outlasts an exception.
+
+It may return after any entry, and is then called with the remaining ones.
+"""
 
 
 def open_history(
@@ -191,18 +194,30 @@ class Replay:
 
             self.versions.admit(unescaped, change)
             entries, verdicts = self._sessions.admit(stored, unescaped)
-            results: list[ApplyResult] = []
+            yield from self._apply_all(Applied(stored, entries, verdicts, []), apply)
+            if self.failure:
+                return
+
+    def _apply_all(self, part: Applied, apply: Apply) -> Iterator[Applied]:
+        """Apply admitted entries, and yield them in the parts after which `apply` returns."""
+        rest: Applied | None = part
+        while rest is not None:
+            part, rest = rest, None
             try:
-                self._runner.run(apply(entries, results))
-                self.answers.compare(entries, results)
+                self._runner.run(apply(part.entries, part.results))
+                if apply != self._apply_chunk and len(part.results) < len(part.entries):
+                    part, rest = _split_after_results(part)
+                self.answers.compare(part.entries, part.results)
             except BaseException as exc:
                 if not is_error(exc):
                     raise
-                self._note_failure(entries, results, exc)
+                self._note_failure(part.entries, part.results, exc)
+                rest = None
+            yield part
 
-            yield Applied(stored, entries, verdicts, results)
-            if self.failure:
-                return
+    def install(self, snapshot: PublishedSnapshot, copy: Path) -> None:
+        """Replace the machine's state by a snapshot of the last applied entry."""
+        self._runner.run(_load(self.machine, self.name, snapshot, copy))
 
     def _version_at(self, change: Change | None) -> str:
         """Return the version of the next entries, which may begin with a change of version."""
@@ -221,6 +236,17 @@ class Replay:
             self.answers.compare(EntryBlock.of(entries[: len(results)]), results)
         else:
             results.clear()
+
+
+def _split_after_results(part: Applied) -> tuple[Applied, Applied]:
+    stored, entries, verdicts, results = part
+    count = len(results)
+    earlier = [verdict for verdict in verdicts if verdict[0] < count]
+    later = [(verdict[0] - count, *verdict[1:]) for verdict in verdicts if verdict[0] >= count]
+    return (
+        Applied(EntryBlock.of(stored[:count]), EntryBlock.of(entries[:count]), earlier, results),
+        Applied(EntryBlock.of(stored[count:]), EntryBlock.of(entries[count:]), later, []),
+    )
 
 
 @contextmanager

@@ -134,7 +134,7 @@ def query(
     command differently than the service did. That includes the first answer after the moment, if
     only that one tests the state. The query's own answer is never recorded, so edited code may give
     another one than the service would have. With --json, `warning` names the changes that no
-    recorded answer shows.
+    recorded answer shows, and any other difference that the replay has seen.
     """
     data = sys.stdin.buffer.read() if name == "-" else name.encode()
     if at is not None:

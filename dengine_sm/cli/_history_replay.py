@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
 from os.path import commonprefix
@@ -14,7 +14,7 @@ import click
 
 from dengine_sm._base.text.inputs import printable
 from dengine_sm._base.text.points_in_time import Moment, shown
-from dengine_sm._tools.history.source import LogRange
+from dengine_sm._tools.history.source import LogPosition, LogRange
 from dengine_sm._tools.past import Past
 from dengine_sm._tools.past_steps import Answer, Step
 from dengine_sm.cli._history_commands import (
@@ -30,9 +30,11 @@ from dengine_sm.cli._history_options import explain_end, explain_range, moment_b
 from dengine_sm.cli._output import print_json, progress_display
 from dengine_sm.cli._past import (
     QUERIES_ARE_UNCONFIRMED,
+    doubts_of,
+    gaps_of,
     require_agreement,
     summary_of,
-    warn_of_gaps,
+    warn,
 )
 from dengine_sm.cli._terminal import terminal_of
 from dengine_sm.errors import QueryError
@@ -53,12 +55,12 @@ class Listing:
     until: Moment | None
     query: bytes | None
     limit: int
-    """0 prints each step as soon as it is known."""
+    """0 prints each step as soon as the next one is known."""
     has_upkeep: bool
     as_json: bool
 
     _newest: deque[tuple[Step, bool]] = attrs.field(init=False, factory=deque)
-    """With a limit, the latest steps, and whether each is confirmed."""
+    """The latest steps, which are not printed yet, and whether each is confirmed."""
     _has_more: bool = attrs.field(init=False, default=False)
     _printed_to: int = attrs.field(init=False, default=0)
 
@@ -75,19 +77,26 @@ class Listing:
             def on_step(step: Step, is_confirmed: bool) -> None:
                 if not self._is_wanted(step):
                     return
+                self._newest.append((step, is_confirmed))
+                if len(self._newest) <= max(1, self.limit):
+                    return
+
+                oldest = self._newest.popleft()
                 if self.limit:
-                    self._keep(step, is_confirmed)
+                    self._has_more = True
                     return
                 if not self._printed_to and terminal_of(sys.stdout):
                     progress.live.stop()  # the printed entries show the progress instead
-                self._print(step, is_confirmed)
+                self._print(*oldest)
 
             answer, findings = past.trace(log_range, self.query, on_step, report)
 
         if self._has_more:
             _note(f"these are the newest {self.limit} entries that match; --limit 0 lists all")
-        for step, is_confirmed in self._newest:
-            self._print(step, is_confirmed)
+        doubts = doubts_of(findings)
+        while self._newest:
+            step, is_confirmed = self._newest.popleft()
+            self._print(step, is_confirmed, () if self._newest else doubts)
 
         require_agreement(findings, log_range, past, "--until")
         if not self._printed_to:
@@ -95,7 +104,7 @@ class Listing:
 
         caveat = "" if self.query is None else f"; {QUERIES_ARE_UNCONFIRMED}"
         _note(summary_of(findings) + caveat)
-        warn_of_gaps(findings, log_range)
+        warn([*doubts, *gaps_of(findings, log_range)])
 
     @property
     def _zone(self) -> tzinfo | None:
@@ -104,11 +113,16 @@ class Listing:
     def _explain(self, log_range: LogRange) -> None:
         explain_end(log_range, self.until)
         explain_range(log_range, self.since, self.until)
-        if self.since is None and log_range.first != log_range.oldest:
+        is_moved = log_range.first.index == log_range.snapshot_index != log_range.oldest.index
+        if is_moved and log_range.first != log_range.last and self._was_asked_for(log_range.first):
             _note(
                 f"the replay begins after {log_range.first.shown(self._zone)}, because this code "
                 "does not have the rules of the earlier version"
             )
+
+    def _was_asked_for(self, position: LogPosition) -> bool:
+        since = self.since or Moment()
+        return position.index >= (since.index or 0) and position.time_ms >= (since.time_ms or 0)
 
     def _explain_nothing(self, answer: Answer) -> None:
         if self.query is None:
@@ -124,19 +138,15 @@ class Listing:
         has_news = step.has_command or step.reaches_deadline or step.change is not None
         return has_news or self.has_upkeep or not is_upkeep(step.stored)
 
-    def _keep(self, step: Step, is_confirmed: bool) -> None:
-        self._newest.append((step, is_confirmed))
-        if len(self._newest) > self.limit:
-            self._newest.popleft()
-            self._has_more = True
-
-    def _print(self, step: Step, is_confirmed: bool) -> None:
+    def _print(self, step: Step, is_confirmed: bool, doubts: Sequence[str] = ()) -> None:
         is_first = not self._printed_to
         self._printed_to = step.log_index
 
         time = shown(step.time_ms, self._zone)
         facts = _facts_of(step, is_confirmed)
         if self.as_json:
+            if doubts:
+                facts["warning"] = "; ".join(filter(None, [*doubts, facts.get("warning")]))
             when = {"position": step.log_index, "position_before": step.log_index - 1, "time": time}
             print_json(when | facts)
             return

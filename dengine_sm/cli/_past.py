@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import NoReturn, TypeVar
 
 import click
@@ -26,8 +27,9 @@ from dengine_sm.cli._import_class import (
 )
 from dengine_sm.cli._output import answer_no, progress_bar
 from dengine_sm.cli._target import Target
-from dengine_sm.cli._temporary_state import announce_second_state, exiting_at_sigterm
+from dengine_sm.cli._temporary_state import second_state
 from dengine_sm.errors import ConfigError
+from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._local_metadata import readable
 from dengine_sm.node._backup.reader import despite_expiry
 from dengine_sm.node._state.data_directory import stored_by
@@ -73,6 +75,7 @@ def with_past(target: Target, branch: int | None, option: str, work: Callable[[P
 
     def attempt() -> T:
         with (
+            ExitStack() as handlers,  # they have to outlast the removal of the directory
             temporary_directory() as scratch,
             read_errors(),
             open_history(where, scratch, branch) as history,
@@ -81,11 +84,10 @@ def with_past(target: Target, branch: int | None, option: str, work: Callable[[P
                 raise ConfigError(f"{option}: expected a custom state machine, observed {way}")
 
             source = _code_for(target, history.format, option)
-            announce_second_state(source)
+            handlers.enter_context(second_state(source))
             return work(Past(history, source))
 
-    with exiting_at_sigterm():
-        return despite_expiry(attempt)
+    return despite_expiry(attempt)
 
 
 def _code_for(target: Target, format: str, option: str) -> MachineSource:
@@ -136,7 +138,9 @@ def query_at(
         require_agreement(findings, log_range, past, "--at")
         assert answer is not None
         click.echo(f"{summary_of(findings)}; {QUERIES_ARE_UNCONFIRMED}", err=True)
-        return answer, warn_of_gaps(findings, log_range)
+        warnings = [*doubts_of(findings), *gaps_of(findings, log_range)]
+        warn(warnings)
+        return answer, "; ".join(warnings)
 
     return with_past(target, branch, "--at", ask)
 
@@ -147,7 +151,6 @@ def require_agreement(findings: Findings, log_range: LogRange, past: Past, end_o
     `end_option` is the option with which the user chooses that end.
     """
     if (difference := findings.difference) is not None:
-        host = f"the host {readable(difference.node)}" if difference.node else "the service"
         doubt = "from there on is not"
         if difference.first > log_range.last.index:
             doubt = (
@@ -155,21 +158,25 @@ def require_agreement(findings: Findings, log_range: LogRange, past: Past, end_o
             )
 
         advice = "Use the code that ran then"
-        if findings.next_snapshot:
-            start_option = "--since" if end_option == "--until" else end_option
-            advice += (
-                f", or go on after the next snapshot: {start_option} {findings.next_snapshot + 1}"
-            )
-        _fail(
-            f"this code answers a command at {difference.place} differently than {host} did, so "
-            f"its state {doubt} the service's. {advice}"
-        )
+        snapshot = findings.next_snapshot
+        if snapshot and end_option == "--at":
+            advice += f", or ask from the next snapshot on: --at {snapshot}"
+        elif 0 < snapshot < log_range.last.index:
+            advice += f", or go on after the next snapshot: --since {snapshot + 1}"
+        _fail(f"{_differs(difference)}, so its state {doubt} the service's. {advice}")
 
     if findings.failure:
         _fail(findings.failure)
 
     if (entry := findings.other_rules) is not None:
-        raise OtherRulesError(entry, past.own_version, f"{end_option} {entry.log_index - 1}")
+        end = entry.log_index - 1
+        has_entries = end_option == "--at" or end > log_range.first.index
+        raise OtherRulesError(entry, past.own_version, f"{end_option} {end}" if has_entries else "")
+
+
+def _differs(told: Told) -> str:
+    host = f"the host {readable(told.node)}" if told.node else "the service"
+    return f"this code answers a command at {told.place} differently than {host} did"
 
 
 def _fail(reason: str) -> NoReturn:
@@ -183,8 +190,23 @@ def summary_of(findings: Findings) -> str:
     )
 
 
-def warn_of_gaps(findings: Findings, log_range: LogRange) -> str:
-    """Print and return a warning of the changes that no recorded answer shows; empty if none."""
+def doubts_of(findings: Findings) -> list[str]:
+    """Return a warning for each difference that has not failed the replay."""
+    doubts = []
+    if (objection := findings.objection) is not None:
+        if objection.is_outvoted:
+            reason = "That host was outvoted, and its state was dropped"
+        else:
+            reason = "Nothing shows whose answers the callers have got"
+        doubts.append(f"{_differs(objection.told)}. {reason}, so these answers are unconfirmed")
+
+    if (later := findings.later_difference) is not None:
+        doubts.append(f"later on, {_differs(later)}, so its state may already be wrong here")
+    return doubts
+
+
+def gaps_of(findings: Findings, log_range: LogRange) -> list[str]:
+    """Return a warning of the changes that no recorded answer shows, if there are any."""
     gaps = []
     if findings.may_have_deadlines:
         gaps.append("what has happened at deadlines")
@@ -193,8 +215,11 @@ def warn_of_gaps(findings: Findings, log_range: LogRange) -> str:
     if findings.last_value < log_range.last.index:
         gaps.append(f"the state after log index {findings.last_value}")
     if not gaps:
-        return ""
+        return []
+    return [f"no recorded answer shows {', or '.join(gaps)}, so edited code may go unnoticed"]
 
-    warning = f"no recorded answer shows {', or '.join(gaps)}, so edited code may go unnoticed"
-    click.echo(f"warning: {warning}", err=True)
-    return warning
+
+def warn(warnings: Sequence[str]) -> None:
+    """Print warnings."""
+    for warning in warnings:
+        click.echo(printable(f"warning: {warning}"), err=True)

@@ -10,7 +10,7 @@ from dengine_sm._tools.replay import Replayed, replay_answers
 from dengine_sm.cli import _exit_codes
 from dengine_sm.cli._output import print_result, progress_bar
 from dengine_sm.cli._target import Target
-from dengine_sm.cli._temporary_state import announce_second_state
+from dengine_sm.cli._temporary_state import second_state
 from dengine_sm.config import with_switches
 from dengine_sm.errors import ConfigError
 from dengine_sm.log._local_metadata import readable
@@ -45,8 +45,7 @@ def verify_replay(
     config = with_switches(target.config())
     where = config if data.kind is Kind.LOG else data
     accepted_until = config.node.accept_replay_until
-    announce_second_state(source)
-    with progress_bar("replaying") as advance:
+    with second_state(source), progress_bar("replaying") as advance:
         outcome = replay_answers(where, source, since, advance, branch, accepted_until)
 
     code = _exit_codes.OK

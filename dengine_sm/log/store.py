@@ -119,6 +119,10 @@ class Record(NamedTuple):
     data: bytes
     stored_ms: int
     """When it was stored, by the servers' wall clock; the same for every reader."""
+    key: int = 0
+    """The key of `append`, if `tag` is another number. It shows which records have one writer;
+    without it, `history --replay` confirms no answer.
+    """
 
 
 class Member(NamedTuple):

@@ -78,7 +78,7 @@ def replay(url, machine, code):
 
 def listed_answers(url, machine, code):
     words = "--target", url, "--machine", f"support.tills:{machine}", "--replay"
-    return [row["answer"] for row in cli_json("history", *words, code=code)]
+    return [row["answer"] for row in cli_json("history", *words, code=code) if row["confirmed"]]
 
 
 @pytest.mark.parametrize("log", usually(LOGS, "postgres"), indirect=True, scope="module")
@@ -100,6 +100,8 @@ def test_the_minority_stops_and_then_loads_the_state_of_the_majority(log, name, 
 
     assert re.search(r"differently: \S+ and \S+ against \S+,", until(divergence_from_afar))
     restarted = until(restart, interval_s=0.1)
+    assert listed_answers(log.url(name), "Till", 0) == ["99"]
+    assert listed_answers(log.url(name), "Dearer", 1) == []
     assert [one.execute(b"1") for one in (*right, restarted)] == [b"99"] * 3
 
 
@@ -111,7 +113,8 @@ def test_the_repair_after_a_tie(log, name, serve, monkeypatch):
     refusal, _ = [until(partial(refusal_of, host), interval_s=0.1) for host in hosts]
     for host in hosts:
         host.close()
-    assert [listed_answers(log.url(name), one, 1) for one in ("Till", "Dearer")] == [[], []]
+    assert listed_answers(log.url(name), "Till", 1) == []
+    assert listed_answers(log.url(name), "Dearer", 0) == ["90"]
 
     with monkeypatch.context() as once:
         once.setenv("DENGINE_SM__NODE__ACCEPT_REPLAY_UNTIL", str(accepted_index(refusal)))

@@ -100,6 +100,47 @@ class WithoutOldRules(Locker):
     snapshot_format, readable_formats, factor = "locker/2", ("locker/1",), 10
 
 
+class WithRandomId(WithoutOldRules):
+    """Draws an id when it converts the state, and answers `id` with it."""
+
+    id = "new"
+
+    def apply(self, command):
+        return self.id.encode() if command == b"id" else super().apply(command)
+
+    def save(self, path):
+        path.write_text(json.dumps([self.total, self.due_ms, self.id]))
+
+    def load(self, path):
+        self.total, self.due_ms, self.id, *_ = *json.loads(path.read_text()), os.urandom(8).hex()
+
+
+class Counting(Second):
+    """Counts the commands that it has applied since it has loaded an old snapshot."""
+
+    count = 0
+
+    def apply(self, command):
+        self.count += 1
+        return b"%d" % self.count if command == b"count" else super().apply(command)
+
+    def save(self, path):
+        path.write_text(json.dumps([self.total, self.due_ms, self.count]))
+
+    def load(self, path):
+        self.total, self.due_ms, self.count, *_ = *json.loads(path.read_text()), 0
+
+
+class Stalling(Locker):
+    """With `$LOCKER_STALL`, it creates that file in `load`, and then waits for good."""
+
+    def load(self, path):
+        super().load(path)
+        if self.total and (signal := os.environ.get("LOCKER_STALL")):
+            Path(signal).touch()
+            time.sleep(1000)
+
+
 class OnServer(BaseStateMachine):
     """Counts commands in a row of a server, for which the folder `$LOCKER_SERVER` stands.
 
@@ -122,6 +163,8 @@ class OnServer(BaseStateMachine):
         self.is_started = False
 
     def destroy_state(self):
+        if "LOCKER_STALLS_REMOVAL" in os.environ and Path(os.environ["LOCKER_STALL"]).exists():
+            time.sleep(1000)
         self.row.unlink(missing_ok=True)
 
     def read(self):

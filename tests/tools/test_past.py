@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import tracemalloc
-from contextlib import redirect_stdout, suppress
+from contextlib import contextmanager, redirect_stdout, suppress
 from pathlib import Path
 
 import pytest
@@ -26,9 +26,6 @@ from dengine_sm import ApplyResult, Outcome, Rejected, connect
 from dengine_sm._adapters.simple.origins import Origins
 from dengine_sm.cli import main
 from dengine_sm.config import HistorySection
-from dengine_sm.log import _answer_exchange
-from dengine_sm.log._answer_comparison import Told
-from dengine_sm.log._records import pack_votes
 from dengine_sm.node._versions.replayed_answers import ANSWERS
 
 pytestmark = pytest.mark.usefixtures("prompt_departures")
@@ -45,7 +42,7 @@ class Place:
         """Return the log index of each command, and after `timer` also that of its deadline."""
         indexes = []
         with connect(machine, self.data, history=HISTORY, **self.settings) as one, one.serve():
-            if machine is Second:
+            if isinstance(machine, type) and issubclass(machine, Second):
                 one.switch_version()
             for command in commands:
                 bonuses = one.query(b"bonuses")
@@ -201,11 +198,8 @@ def test_across_a_switch_each_entry_has_its_own_rules(place):
 
     assert confirmed_answers(place.rows("ForgetsTheOldRule", code=1)) == []
     place.at("ForgetsTheOldRule", old, code=1)
-    assert set(confirmed_answers(place.rows("SecondWithEditedDeadline", code=1))) <= {
-        "5",
-        None,
-        "end",
-    }
+    edited = place.rows("SecondWithEditedDeadline", code=1)
+    assert set(confirmed_answers(edited)) <= {"5", None, "end", "1025"}
     place.at("SecondWithEditedDeadline", new_deadline, code=1)
 
     assert place.at("Locker", old_deadline).stdout == "1005"
@@ -240,6 +234,45 @@ def test_since_skips_an_earlier_incident_as_the_error_advises(place):
     assert confirmed_answers(place.rows("Locker", *since)) == ["9", "end"]
 
 
+def test_no_advice_names_an_entry_after_the_log(directory):
+    (index,) = directory.run(Locker, b"5")
+
+    moment = directory.at("EditedRule", index, code=1).stderr.split()[-1]
+
+    assert directory.at("EditedRule", moment).stdout == "5"
+    assert directory.history("EditedRule", code=1).stderr.endswith("the code that ran then\n")
+
+
+def test_a_replay_begins_at_the_converted_snapshot(place):
+    (old,) = place.run(Locker, b"5")
+    place.run(lockers.WithRandomId, b"id")
+    with connect(lockers.WithRandomId, place.data, history=HISTORY, **place.settings) as one:
+        one.serve()
+        drawn = one.execute(b"id").decode()
+
+    for words in (), ("--since", old + 2):
+        assert confirmed_answers(place.rows("WithRandomId", *words)) == [drawn, "end", drawn]
+        assert "the replay begins after log index" in place.history("WithRandomId", *words).stderr
+
+
+def test_after_a_switch_a_replay_adopts_the_common_state(place):
+    (old,) = place.run(Locker, b"5")
+    place.run(lockers.Counting, b"count")
+
+    assert confirmed_answers(place.rows("Counting")) == ["5", "end", "1", "end"]
+    assert place.at("Counting", old).stdout == "5"
+
+
+def test_a_difference_after_a_constant_answer_is_a_warning(directory):
+    echo, later = directory.run(Locker, b"echo", b"5")
+
+    asked = directory.at("EditedRule", echo, "--json")
+
+    doubt = f"later on, this code answers a command at the log index {later} differently"
+    assert doubt in asked.stderr
+    assert doubt in json.loads(asked.stdout)["warning"]
+
+
 def test_a_later_difference_or_exception_does_not_spoil_an_earlier_state(directory):
     _, echo, _, deadline, _ = directory.run(Locker, b"refuse", b"echo", b"5", b"timer", b"13")
 
@@ -261,25 +294,6 @@ def test_an_answer_without_a_checksum_is_unconfirmed(directory):
     assert confirmed_answers(directory.rows("EditedRule")) == []
     assert "5  -> (unconfirmed) 35" in directory.history("EditedRule").stdout
     assert "what 1 of the replayed commands did" in directory.at("EditedRule", index).stderr
-
-
-@pytest.mark.slow
-def test_an_answer_that_another_host_has_disputed_is_not_confirmed(url, monkeypatch):
-    finish = _answer_exchange.AnswerExchange.finish
-
-    async def finish_with_a_vote(exchange):
-        await finish(exchange)
-        own = exchange.own_checksum(Told(1, exchange._comparison.last, 0, True, ""))
-        other = own._replace(checksum=own.checksum ^ 1, node="other")
-        exchange._comparison = None  # the stopping host takes no part in that vote
-        await exchange._appender.offer(pack_votes([other, own]))
-
-    monkeypatch.setattr(_answer_exchange.AnswerExchange, "finish", finish_with_a_vote)
-    place = Place(url)
-    (index,) = place.run(Locker, b"5")
-
-    assert place.rows("Locker", "--limit", 0, code=1) == []
-    assert "differently than the host other did" in place.at("Locker", index, code=1).stderr
 
 
 class Omitting(Wallet):
@@ -316,7 +330,9 @@ def test_a_value_that_callers_did_not_get_is_unconfirmed(directory):
     assert "has no handle_query" in directory.history("Omitting", "--query", "q", code=5).stderr
 
 
-async def test_a_retry_is_shown_without_an_answer(directory):
+@pytest.mark.parametrize("bytes_at_once", [1, 1000])
+async def test_a_retry_is_shown_without_an_answer(directory, monkeypatch, bytes_at_once):
+    monkeypatch.setattr("dengine_sm._tools.past_steps._BYTES_AT_ONCE", bytes_at_once)
     async with node_of(Locker, directory.data) as node:
         session = await node.open_session()
         await session.propose(b"1")
@@ -483,34 +499,66 @@ def test_a_state_on_a_server_is_announced_and_removed(directory, server):
     assert {path: path.read_text() for path in server.iterdir()} == rows
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("words", ["history --replay", "query q --at 1", "verify --replay"])
-def test_sigterm_removes_the_state_on_the_server(directory, server, tmp_path, words):
-    directory.run(OnServer, b"stall")
-    rows = set(server.iterdir())
+@contextmanager
+def stalled_tool(words, tmp_path, **variables):
+    """Yield the process of a command, once its machine has begun to wait for good."""
     (scratch := tmp_path / "scratch").mkdir()
     stalled = tmp_path / "stalled"
-    variables = {
-        "LOCKER_STALL": stalled,
-        "TMPDIR": scratch,
-        "PYTHONPATH": Path(__file__).parents[1],
-    }
+    variables |= {"LOCKER_STALL": stalled, "TMPDIR": scratch}
+    variables["PYTHONPATH"] = Path(__file__).parents[1]
 
-    line = [sys.executable, "-m", "dengine_sm.cli", *words.split(), *directory.flags("OnServer")]
+    line = ["env", "--default-signal=HUP", sys.executable, "-m", "dengine_sm.cli", *map(str, words)]
     with subprocess.Popen(
         line, env=os.environ | variables, stderr=subprocess.PIPE, text=True
     ) as tool:
         try:
-            assert "builds a second state there" in tool.stderr.readline()
             until(stalled.exists)
-            assert len(set(server.iterdir()) - rows) == 1
-            tool.terminate()
-            assert tool.wait(60) == 128 + signal.SIGTERM
-            assert "Traceback" not in tool.stderr.read()
+            yield tool
         finally:
             tool.kill()
 
-    assert (set(server.iterdir()), [*scratch.iterdir()]) == (rows, [])
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "number"),
+    [
+        ("history --replay", signal.SIGHUP),
+        ("query q --at 1", signal.SIGTERM),
+        ("verify --replay", signal.SIGTERM),
+    ],
+)
+def test_a_signal_removes_the_state_on_the_server(directory, server, tmp_path, words, number):
+    directory.run(OnServer, b"stall")
+    rows = set(server.iterdir())
+
+    with stalled_tool([*words.split(), *directory.flags("OnServer")], tmp_path) as tool:
+        assert "builds a second state there" in tool.stderr.readline()
+        assert len(set(server.iterdir()) - rows) == 1
+        tool.send_signal(number)
+        assert tool.wait(60) == 128 + number
+        assert "Traceback" not in tool.stderr.read()
+
+    assert (set(server.iterdir()), [*(tmp_path / "scratch").iterdir()]) == (rows, [])
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_load_that_never_returns(directory, tmp_path):
+    directory.run(lockers.Stalling, b"5")
+
+    with stalled_tool(["verify", "--replay", *directory.flags("Stalling")], tmp_path) as tool:
+        tool.terminate()
+        assert tool.wait(60) == -signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_sigterm_ends_a_removal_that_never_returns(directory, server, tmp_path):
+    directory.run(OnServer, b"stall")
+    words = "history", "--replay", *directory.flags("OnServer")
+
+    with stalled_tool(words, tmp_path, LOCKER_STALLS_REMOVAL="1") as tool:
+        tool.terminate()
+        assert tool.wait(60) == 128 + signal.SIGTERM
+        assert "second state may be left" in tool.stderr.read()
 
 
 class Wordy(Locker):
@@ -535,7 +583,7 @@ def test_memory_does_not_grow_without_a_limit(tmp_path, request, monkeypatch, ki
             tracemalloc.stop()
         return peak
 
-    monkeypatch.setattr("dengine_sm._tools.past._STEPS_AT_ONCE", 4)
+    monkeypatch.setattr("dengine_sm._tools.past_steps._BYTES_AT_ONCE", 400_000)
     monkeypatch.setattr("dengine_sm.cli._history_commands.masked_command", str)  # which is slow
     peak_bytes_after(1)  # the imports are not to count
     short_peak = peak_bytes_after(20)

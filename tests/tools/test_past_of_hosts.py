@@ -1,0 +1,179 @@
+"""On a shared log, only the host that has appended an entry confirms its answer.
+
+The tests append the records of several hosts themselves, because the order of these records is a
+race among real hosts. `tests/cluster/test_agreement.py` has real votes.
+"""
+
+import json
+import sqlite3
+import struct
+import time
+import zlib
+from contextlib import closing
+from itertools import count
+
+import pytest
+from support.cli import cli, cli_json
+from support.departures import prompt_departures  # noqa: F401 - a fixture
+from support.tills import Till
+from support.urls import url as url
+
+from dengine_sm import connect
+from dengine_sm.log._answer_comparison import Told
+from dengine_sm.log._records import Duty, pack_answers, pack_commands, pack_duty, pack_votes
+
+pytestmark = pytest.mark.usefixtures("prompt_departures")
+RIGHT, EDITED = [b"99"], [b"90"]
+"""What `Till` and `Dearer` answer to their first command."""
+
+
+class Log:
+    """A log to which a test appends as any host."""
+
+    def __init__(self, url, path):
+        self.url, self.path = url, path
+        self.now_ms = int(time.time() * 1000)
+        self._keys = {}
+        with connect(Till, url) as till, till.serve():
+            self.last = till.status()["last_applied"]["index"]
+        self.first = self.last + 1
+
+    def append(self, host, kind, pack):
+        key = next(self._keys.setdefault(host, count((len(self._keys) + 1) << 40)))
+        with closing(sqlite3.connect(self.path)) as database, database:
+            database.execute(
+                "INSERT INTO records (key, kind, data, stored_ms) VALUES (?, ?, ?, ?)",
+                (key, kind, pack(key), self.now_ms),
+            )
+            database.execute("UPDATE log SET last = last + 1")
+
+    def serve(self, *hosts, version="till/1", **flags):
+        for host in hosts:
+            duty = pack_duty(host, Duty(version, "serves"), **flags)
+            self.append(host, "state", lambda _, duty=duty: duty)
+
+    def execute(self, host, command=b"100"):
+        self.append(host, "log", lambda key: pack_commands(key, (self.now_ms, 0), [command]))
+        self.last += 1
+
+    def told(self, host, answers):
+        """Return a checksum of the latest answers."""
+        words = struct.pack(f"<{len(answers)}I", *map(zlib.crc32, answers))
+        return Told(self.last + 1 - len(answers), self.last, zlib.crc32(words), True, host)
+
+    def report(self, host, answers):
+        self.append(host, "state", lambda _: pack_answers([self.told(host, answers)]))
+
+    def vote(self, host, answers, *disputed):
+        self.append(host, "state", lambda _: pack_votes([self.told(host, answers), *disputed]))
+
+    def flags(self, machine):
+        return "--target", self.url, "--machine", f"support.tills:{machine}"
+
+    def rows(self, machine, *words, code=0):
+        return cli_json("history", "--replay", *words, *self.flags(machine), code=code)
+
+    def answers(self, machine, code=0):
+        return [(row["answer"], row["confirmed"]) for row in self.rows(machine, code=code)]
+
+
+@pytest.fixture
+def log(url, tmp_path):
+    log = Log(url, tmp_path / "log.db")
+    log.serve("a", "b", "c")
+    return log
+
+
+def test_a_host_that_only_followed_confirms_and_refuses_nothing(log):
+    log.execute("a")
+    log.report("b", EDITED)
+    log.now_ms += 10_000
+    log.serve("b")
+
+    assert log.answers("Dearer") == [("90", False)]
+    assert log.answers("Till") == [("99", False)]
+
+    asked = cli("query", "q", "--at", log.last, "--json", *log.flags("Till"))
+    (row,) = log.rows("Till", "--limit", 0)
+    doubt = f"at the log index {log.last} differently than the host b did"
+    assert doubt in json.loads(asked.stdout)["warning"]
+    assert doubt in row["warning"]
+
+
+@pytest.mark.parametrize("duty", [{"version": "till/2"}, {"has_conversion": True}, None])
+def test_the_silence_of_a_node_without_a_vote_confirms_nothing(log, duty):
+    if duty:
+        log.serve("new", **duty)
+    log.execute("new")
+    log.report("a", RIGHT)
+    log.now_ms += 10_000
+    log.execute("new", b"")
+
+    assert log.answers("Till") == [("99", False)]
+
+
+@pytest.mark.parametrize("sign", ["a later checksum", "a later record"])
+def test_a_host_that_goes_on_without_a_vote_has_agreed(log, sign):
+    log.execute("a")
+    log.report("b", RIGHT)
+    log.serve("a")
+    assert log.answers("Till") == [("99", False)]
+
+    if sign == "a later checksum":
+        log.execute("c", b"1")
+        log.report("a", [b"99"])
+    else:
+        log.now_ms += 10_000
+        log.serve("a")
+
+    assert log.answers("Till")[0] == ("99", True)
+    assert log.answers("Dearer", code=1) == []
+
+
+def vote_against_c(log):
+    log.report("c", EDITED)
+    log.vote("a", RIGHT, log.told("c", EDITED))
+    log.vote("b", RIGHT)
+    log.vote("c", EDITED)
+
+
+def test_an_outvoted_host_without_callers_does_not_count(log):
+    log.execute("a")
+    vote_against_c(log)
+
+    (row,) = log.rows("Till")
+
+    assert (row["confirmed"], "warning" in row) == (True, False)
+    assert log.answers("Dearer", code=1) == []
+
+
+def test_the_list_goes_on_after_the_answers_of_an_outvoted_host(log):
+    log.execute("c")
+    vote_against_c(log)
+    log.execute("a")
+    log.report("a", [b"198"])
+
+    assert log.answers("Till") == [("99", False), ("198", True)]
+    assert "was outvoted" in log.rows("Till")[-1]["warning"]
+    assert log.answers("Dearer", code=1) == []
+
+
+def test_a_directory_does_not_know_whose_checksums_it_has(log, tmp_path):
+    log.execute("a")
+    log.report("b", EDITED)
+    cli("restore", log.url, "--target", tmp_path / "copy")
+    log.url = tmp_path / "copy"
+
+    assert log.answers("Dearer") == [("90", False)]
+    assert "differently than" in log.rows("Till")[0]["warning"]
+
+
+def test_a_later_difference_is_in_the_last_row(log):
+    log.execute("a")
+    log.report("a", RIGHT)
+    log.execute("a")
+    log.report("a", [b"other"])
+
+    (row,) = log.rows("Till", "--until", log.first)
+
+    assert f"later on, this code answers a command at the log index {log.last}" in row["warning"]
