@@ -305,8 +305,9 @@ class ClauseChecks(HoldingFixtures):
         long gaps in time, and a directory whose name a URI, a glob or SQL must escape.
 
         The check fails if a result, a read or a reproducible snapshot differs, if a call raises, or
-        if the node finds a state or a snapshot unusable. Other hash seeds find answers that follow
-        the order of a set. For a `Machine`, the check only replays a log in another process.
+        if the node finds a state or a snapshot unusable. Other hash seeds find answers, and a
+        custom machine's deadlines, that follow `hash()` or the order of a set. For a `Machine`, the
+        check only replays a log in another process.
         """
 
     @_staged("DET-2")

@@ -40,9 +40,13 @@ _AT_ON_DEADLINE = (
     "the difference begins at a deadline: next_deadline gives the same result, but on_deadline "
     "leaves another state"
 )
-_ONLY_SAVED_STATE = (
-    "let next_deadline and on_deadline use only what save writes and load restores, and sort a set "
-    "before you iterate over it"
+_RESTORE_EXACTLY = (
+    "let save and load restore the state exactly, let next_deadline and on_deadline use only that "
+    "state, and sort a set before you iterate over it"
+)
+_AVOID_HASHES = (
+    "compute and handle deadlines from the state and self.entry alone; hash() differs between "
+    "processes, so use zlib.crc32 instead, and sort a set before you iterate over it"
 )
 
 
@@ -52,7 +56,7 @@ class _Moment:
 
     answers: object
     """The results of the step, and the answers of all reads."""
-    due_ms: int | None
+    due_ms: float | None
     has_woken: bool
     """Whether the step was a call of `on_deadline`."""
 
@@ -101,16 +105,24 @@ def _explained(trial: Trial, finding: Finding, tracer: _Tracer) -> Finding:
     if not has_deadlines:
         return finding
 
+    follows_reload = False
     if difference is None and tracer.has_reloads:
         difference = _first_difference(plain, tracer.reloading())
+        follows_reload = difference is not None
     if difference is None and finding.clause == "DET-1":
         differences = (_first_difference(plain, other) for other in tracer.elsewhere())
         difference = next(filter(None, differences), None)
 
     if difference is None or not (cause := _cause_at_deadline(*difference)):
         return finding
-    causes = filter(None, [cause, finding.cause])
-    return blame("\n".join(causes), _ONLY_SAVED_STATE, *DEADLINE_METHODS)
+
+    # Correct deadline methods differ too, if `load` or `apply` has left them another state.
+    causes = "\n".join(filter(None, [finding.cause, cause]))
+    if follows_reload or finding.cause:
+        return blame(causes, _RESTORE_EXACTLY, "save", "load", *DEADLINE_METHODS)
+    if difference[0].has_woken:
+        return blame(causes, _AVOID_HASHES, *DEADLINE_METHODS)
+    return blame(causes, _AVOID_HASHES, "apply", *DEADLINE_METHODS)
 
 
 def _first_difference(one: _Trace, other: _Trace) -> tuple[_Moment, _Moment] | None:
@@ -195,8 +207,7 @@ def _trace(
         if asks_again:
             ask_deadline(driver)
 
-        alarm = alarm_of(driver.machine)
-        due_ms = None if alarm is None else alarm.due_ms
+        due_ms = driver.due_ms()
         yield _Moment((results, driver.state(reads)), due_ms, has_woken)
 
 

@@ -215,8 +215,11 @@ class Run:
         reads = query_reads(self._asked())
         self.cost += _STEPS_OF_A_PROCESS
         chunks = [EntryBlock.of(self._log)]
-        [(results, _, state)] = trial.spawn(hash_seeds.replay, trial.directory(), chunks, reads)
-        self.is_suspicious |= results != self._results or differ(self._state(driver), state)
+        [there] = trial.spawn(hash_seeds.replay, trial.directory(), chunks, reads)
+        self.is_suspicious |= there.results != self._results
+        self.is_suspicious |= differ(self._state(driver), there.state)
+        if hash_seeds.has_exact_deadlines(trial):
+            self.is_suspicious |= driver.due_ms() != there.deadlines[self._log[-1].index]
 
     def _state(self, driver: Driver) -> dict[str, Any]:
         asked = self._asked()

@@ -201,12 +201,15 @@ class Driver:
         applied: LogId = read(self.machine, "last_applied")
         return applied
 
+    def due_ms(self) -> float | None:
+        """Return the machine's next deadline, or None if it has none."""
+        if (alarm := alarm_of(self.machine)) is not None:
+            return alarm.due_ms
+        return read(self.machine, "next_deadline") if self.has_deadlines else None
+
     def is_due(self, elapsed_ms: int) -> bool:
         """Tell whether the machine has a deadline that an entry at `elapsed_ms` would reach."""
-        if (alarm := alarm_of(self.machine)) is not None:
-            return alarm.is_due(elapsed_ms)
-
-        due_ms = read(self.machine, "next_deadline") if self.has_deadlines else None
+        due_ms = self.due_ms()
         return due_ms is not None and due_ms <= elapsed_ms
 
     def may_expire(self, elapsed_ms: int) -> bool:

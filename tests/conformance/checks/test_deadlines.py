@@ -4,11 +4,13 @@ import re
 from functools import partial
 
 import pytest
+from conformance.plugins.custom import Bank
 from conformance.trials import after
 from support.leases import AddsExpiry, Everlasting, Leases, OnWallClock, Stuck
 
 from dengine_sm import Rejected, Survives
 from dengine_sm.conformance import Workload
+from dengine_sm.conformance._checks import hash_seeds
 from dengine_sm.conformance._checks.deadlines import check_deadlines
 from dengine_sm.conformance._checks.upgrades import check_readable_formats
 from dengine_sm.conformance._subject.subject import Subject
@@ -74,6 +76,26 @@ class RejectsAtADeadline(Leases):
         raise Rejected("too late")
 
 
+class WakesWithAJitter(Leases):
+    def next_deadline(self):
+        return min((due + hash(name) % 10**9 for name, due in self.held.items()), default=None)
+
+
+class StoresAJitter(Leases):
+    def now_ms(self):
+        return super().now_ms() + hash(self.entry.data) % 10**9
+
+
+class BankWithADeadline(Bank):
+    def next_deadline(self):
+        return 5
+
+
+class BankWithAJitter(Bank):
+    def next_deadline(self):
+        return hash("bank") % 10**9
+
+
 class ExpiresBeforeTheSwitch(Leases):
     snapshot_format = "leases/2"
     readable_formats = same_commands_as = ("leases/1",)
@@ -117,6 +139,32 @@ def test_a_mistake_is_named(tmp_path, cls, expected):
 @pytest.mark.parametrize("cls", [Leases, RestoresItsCache])
 def test_a_correct_twin_passes(tmp_path, cls):
     assert after(quickly(check_deadlines), subject_of(cls), tmp_path) == ([], [])
+
+
+def bank_subject_of(cls):
+    return Subject(cls, cls.survives, cls.workload, partial(bank_subject_of, cls))
+
+
+@pytest.mark.parametrize(
+    ("subject", "is_broken"),
+    [
+        (subject_of(WakesWithAJitter), True),
+        (subject_of(StoresAJitter), True),
+        (subject_of(Leases), False),
+        (bank_subject_of(BankWithAJitter), True),
+        (bank_subject_of(BankWithADeadline), False),
+    ],
+)
+def test_a_deadline_must_not_depend_on_the_hash_seed(tmp_path, fork_server, subject, is_broken):
+    # The lease ends within the chunk, so no answer differs, nor does the deadline at its end.
+    chunks = [[(b"take a 777", 0), (b"", 2 * 10**9)]]
+
+    def compare(trial):
+        trial.attempt(partial(hash_seeds.compare, 1), chunks)
+
+    findings, _ = after(quickly(compare), subject, tmp_path, server=fork_server)
+
+    assert [one.what.startswith("next_deadline() in a") for one in findings] == [True] * is_broken
 
 
 def test_a_delay_of_decades_is_no_wall_clock_time(tmp_path):

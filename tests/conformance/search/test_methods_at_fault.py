@@ -26,6 +26,8 @@ from dengine_sm.conformance._subject.subject import Subject
 pytestmark = pytest.mark.slow
 
 BOTH = ["next_deadline", "on_deadline"]
+WITH_APPLY = ["apply", *BOTH]
+WITH_RELOAD = ["save", "load", *BOTH]
 
 
 def at(elapsed_ms, command):
@@ -39,13 +41,25 @@ STEPS = [*TAKES, at(1, "wrong"), at(105, "take late 9"), None, at(200, "take las
 
 class ExpiresASet(Leases):
     def on_deadline(self):
-        for name in {name for name, due in self.held.items() if due <= self.entry.elapsed_ms}:
+        held = sorted(self.held.items())  # a reload then leaves the order of the set as it is
+        for name in {name for name, due in held if due <= self.entry.elapsed_ms}:
             self.expire(name)
 
 
 class TakesTheFirstOfASet(Leases):
     def next_deadline(self):
-        return next((self.held[name] for name in {*self.held}), None)
+        return next((self.held[name] for name in {*sorted(self.held)}), None)
+
+
+class AddsAHash(Leases):
+    def now_ms(self):
+        return super().now_ms() + hash(self.entry.data) % 10**9
+
+
+class RoundsItsTimes(Leases):
+    def load(self, path):
+        super().load(path)
+        self.held = {name: due_ms + -due_ms % 1000 for name, due_ms in self.held.items()}
 
 
 class CountsWithoutSaving(Leases):
@@ -142,9 +156,16 @@ def explained(clause, trial):
     ("cls", "clause", "cause", "methods"),
     [
         (ExpiresASet, "DET-1", "on_deadline leaves another state", BOTH),
-        (TakesTheFirstOfASet, "DET-1", "next_deadline gives another result", BOTH),
-        (CountsWithoutSaving, "SNAP-2", "on_deadline leaves.*\nself._count differs", BOTH),
-        (CachesItsDeadline, "SNAP-2", "gives another result.*\nself._due_ms differs", BOTH),
+        (TakesTheFirstOfASet, "DET-1", "next_deadline gives another result", WITH_APPLY),
+        (AddsAHash, "DET-1", "next_deadline gives another result", WITH_APPLY),
+        (
+            CountsWithoutSaving,
+            "SNAP-2",
+            "^self._count differs.*\n.*on_deadline leaves",
+            WITH_RELOAD,
+        ),
+        (CachesItsDeadline, "SNAP-2", "^self._due_ms differs.*\n.*another result", WITH_RELOAD),
+        (RoundsItsTimes, "SNAP-2", "^self.held differs.*\n.*another result", WITH_RELOAD),
         (NotesEachQuestion, "APPLY-5", "^next_deadline has changed the state$", BOTH[:1]),
         (ClearsAfterSaving, "SNAP-2", "^save has changed the state$", ["save"]),
         (ClearsBeforeSaving, "SNAP-1", "^save has changed the state$", ["save"]),
@@ -238,6 +259,7 @@ def test_begin_is_advised_if_a_rejection_keeps_a_change_in_sqlite(run, cls, is_a
     [
         ("Bank", "3", r"advice +put .* run BEGIN"),
         ("ClearsAfterSaving", "take a 9", "is broken: save has changed the state"),
+        ("AddsAHash", "take a 9", "DET-1 is broken: .*next_deadline .* on_deadline"),
     ],
 )
 def test_the_report_has_the_explanation(name, command, expected):
