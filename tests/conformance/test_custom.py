@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from support.effort import EFFORT
 from support.variants import with_repeats
 
-from dengine_sm.conformance._checks import crash, idle_readers
+from dengine_sm.conformance._checks import crash, hostile_commands, idle_readers
 from dengine_sm.conformance._subject.subject import Subject
 from dengine_sm.conformance._subject.trial import Trial
 from dengine_sm.conformance._suite import CHECKS
@@ -170,6 +170,18 @@ def test_the_report_of_a_trace_names_the_rejected_command(name, tmp_path):
     assert finding.history[0] == "start()"
     assert "  which is rejected" in finding.history
     assert finding.history[-1].startswith("without the rejected b'{")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_a_trace_that_needs_earlier_commands_is_found_with_any_seed(seed, tmp_path):
+    def look(trial):
+        trial.shrinking_steps = 0
+        hostile_commands.look_for_traces(trial)
+
+    (finding,), _ = after(look, bank_subject("CachesAnOverdraft"), tmp_path, seed=seed)
+
+    assert "a replica that restarted" in finding.what
 
 
 @pytest.mark.slow

@@ -179,23 +179,28 @@ def look_for_traces(trial: Trial) -> None:
     """
     for _ in range(trial.if_fast(trial.effort(16, 120, 3000))):
         commands = trial.rng.choices(trial.commands, k=30)
-        _renew_after_rejections(trial, [[command] for command in commands], 4)
+        # The reloads are spread, because most early commands are rejected for lack of state.
+        _renew_after_rejections(trial, [[command] for command in commands], 4, apart=6)
 
 
-def _renew_after_rejections(trial: Trial, chunks: Sequence[Sequence[bytes]], most: int) -> None:
+def _renew_after_rejections(
+    trial: Trial, chunks: Sequence[Sequence[bytes]], most: int, apart: int = 1
+) -> None:
     """Apply chunks to replicas, and compare the replicas after each chunk.
 
-    The replicas restart or install a snapshot after each of the first `most` chunks that have a
-    rejected command, and once more at the end. A finding ends the run.
+    The replicas restart or install a snapshot after up to `most` chunks that have a rejected
+    command and are at least `apart` chunks apart, and once more at the end. A finding ends the run.
     """
 
     def run(case: Case, replicas: Replicas) -> None:
         nonlocal most
-        for chunk in case.chunks:
+        earliest = 0
+        for position, chunk in enumerate(case.chunks):
             results = replicas.apply(chunk)
             replicas.compare()
-            if most and not all(result.succeeded for result in results):
+            if most and position >= earliest and not all(result.succeeded for result in results):
                 most -= 1
+                earliest = position + apart
                 replicas.renew()
             if case.findings:
                 break
