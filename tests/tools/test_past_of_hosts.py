@@ -130,6 +130,17 @@ def test_a_host_that_goes_on_without_a_vote_has_agreed(log, sign):
     assert log.answers("Dearer", code=1) == []
 
 
+def test_a_late_checksum_says_nothing_of_later_answers(log):
+    log.execute("a", b"1")
+    log.execute("a", b"1")
+    late = log.told("a", [b"0"])
+    log.execute("a")
+    log.report("b", [b"0", b"0", b"99"])
+    log.append("a", "state", lambda _: pack_answers([late]))
+
+    assert log.answers("Till") == [("0", True), ("0", True), ("99", False)]
+
+
 def vote_against_c(log):
     log.report("c", EDITED)
     log.vote("a", RIGHT, log.told("c", EDITED))

@@ -205,10 +205,11 @@ class Hearing:
                 continue
 
             due_ms = word.stored_ms + _OBJECTION_MS
-            has_gone_on = process.reported_at > word.position and process.reported_from > entries[0]
             is_live = process.read_to >= word.position and self._now_ms >= due_ms
-            if has_gone_on or is_live or process.seen_ms >= due_ms:
+            if is_live or process.seen_ms >= due_ms:
                 yield entries, process.node
+            elif process.reported_at > word.position and process.reported_from > entries.start:
+                yield entries[: process.reported_from - entries.start], process.node
 
 
 class _Verdicts:
