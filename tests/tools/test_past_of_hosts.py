@@ -141,6 +141,15 @@ def test_a_late_checksum_says_nothing_of_later_answers(log):
     assert log.answers("Till") == [("0", True), ("0", True), ("99", False)]
 
 
+def test_a_store_that_hides_the_keys_confirms_nothing(log):
+    log.execute("a")
+    log.report("b", EDITED)
+    with closing(sqlite3.connect(log.path)) as database, database:
+        database.execute("UPDATE records SET key = position")
+
+    assert log.answers("Dearer") == [("90", False)]
+
+
 def vote_against_c(log):
     log.report("c", EDITED)
     log.vote("a", RIGHT, log.told("c", EDITED))

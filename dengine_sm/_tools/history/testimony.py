@@ -22,7 +22,14 @@ import attrs
 
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import Vote, winner_of
-from dengine_sm.log._records import Activity, Duty, RecordDecoder, author_of, key_of
+from dengine_sm.log._records import (
+    Activity,
+    Duty,
+    RecordDecoder,
+    author_of,
+    key_of,
+    unpack_commands,
+)
 from dengine_sm.log.store import Member, Record
 from dengine_sm.node._versions.hosts import announcement
 
@@ -105,7 +112,7 @@ class Hearing:
         if decoder.position.index > before:
             if (change := decoder.changes.get(before)) and change.leaves(self._version):
                 self._version = change.new
-            self._note_entries(self._process_of(record))
+            self._note_entries(self._process_of(record) if _has_its_key(record) else _Process())
         elif node := author_of(record):
             process = self._process_of(record)
             self._note_name(process, node)
@@ -242,6 +249,15 @@ class _Verdicts:
     def is_disputed(self, told: Told) -> bool:
         """Tell the same of a state that has lost a vote, or has been in a tie."""
         return self.is_outvoted(told) or _overlaps(told, self._tied.get(told.node, ()))
+
+
+def _has_its_key(record: Record) -> bool:
+    """Tell whether the store shows the key that a record of commands has in its data.
+
+    Other tags, such as times, would make the records of several hosts look like those of one.
+    """
+    fields = unpack_commands(record)
+    return fields is not None and fields[0] == key_of(record)
 
 
 def _overlaps(told: Told, ranges: Iterable[range]) -> bool:
