@@ -55,7 +55,14 @@ class Message:
     """When the message was stored, by the leader's wall clock; the same on every server."""
     reply: str = ""
     """The reply subject of the message's delivery, which has the time of storing in nanoseconds."""
-    has_key: bool = False
+    message_id: str = ""
+    """The header `Nats-Msg-Id`; a node sends the key of its record there, in hex digits."""
+
+    @property
+    def key(self) -> int:
+        """The `Record.key` of the message; 0 if it has none, as that of another program."""
+        is_key = self.message_id and not self.message_id.strip("0123456789abcdef")
+        return int(self.message_id, 16) if is_key else 0
 
     @property
     def position(self) -> int:
@@ -70,7 +77,7 @@ class Message:
         has the kind `"barrier"`, since it holds no commands.
         """
         kind = self.subject.split(".")[1]
-        return "barrier" if kind == "log" and not (self.data or self.has_key) else kind
+        return "barrier" if kind == "log" and not (self.data or self.message_id) else kind
 
     @property
     def stored_ns(self) -> int:
@@ -287,8 +294,8 @@ class Reader:
                 break
 
             stored_ms = int(metadata.timestamp.timestamp() * 1000)
-            has_key = _KEY in headers
-            messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply, has_key))
+            key = headers.get(_KEY, "")
+            messages.append(Message(sequence, msg.subject, msg.data, stored_ms, msg.reply, key))
             self.next_sequence += 1
             self._wanted -= 1
             self._holes = 0
