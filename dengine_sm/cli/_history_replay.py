@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
-from os.path import commonprefix
 
 import attrs
 import click
@@ -231,7 +230,9 @@ def _answer(facts: Json, name: str) -> str:
 
 def _from_difference(before: str, after: str) -> tuple[str, str]:
     """Cut the common beginning of two texts, if it would hide their difference."""
-    common = len(commonprefix([before, after]))  # noqa: RUF071 - these are no paths
+    pairs = enumerate(zip(before, after, strict=False))
+    differing = (position for position, (old, new) in pairs if old != new)
+    common = next(differing, min(len(before), len(after)))
     if common <= SHOWN_CHARACTERS - _CONTEXT_CHARACTERS:
         return before, after
     start = common - _CONTEXT_CHARACTERS
