@@ -151,6 +151,23 @@ def test_a_child_outlasts_the_operator_who_has_asked_for_its_snapshot(gate):
         until(lambda: saved() == [b"1"])
 
 
+def test_requests_that_time_out_queue_up_no_snapshots(gate):
+    with served() as node:
+        node.add()
+        with held_child(node, gate):
+            node.add()
+            for _ in range(3):
+                assert cli(
+                    "snapshot", "--target", node.address, "--timeout", 0.2, code=None
+                ).exit_code
+
+        gate.open()
+        until(lambda: saved() == [b"1"])
+        node.add_and_save()
+
+    assert saved() == [b"1", b"3"]
+
+
 def test_the_threads_of_a_log_on_a_server_allow_a_fork(gate, any_url):  # noqa: F811 - the fixture
     with served(target=any_url) as node:
         node.add_and_save()
