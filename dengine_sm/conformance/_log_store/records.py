@@ -12,6 +12,7 @@ from itertools import zip_longest
 from dengine_sm.conformance._harness.findings import expect, require
 from dengine_sm.conformance._log_store.trial import StoreClient, StoreTrial, own, place_of, together
 from dengine_sm.errors import DataLossError
+from dengine_sm.log._records import key_of
 from dengine_sm.log.contract import PurgedError
 from dengine_sm.log.store import Place, Record
 from dengine_sm.storage._model import MismatchError
@@ -135,8 +136,10 @@ async def order(trial: StoreTrial) -> None:
     for key, kind, data in (1, "mark", b""), (2**63 - 1, "state", bytes(range(256))):
         written[await first.call("append", key, kind, data, first.place)] = kind, data
 
+    keys: dict[int, int] = {}
     for key, data in zip(_ALIKE_KEYS, _ODD_DATA, strict=True):
         position = await first.call("append", key, "log", data, first.place)
+        keys[position] = key
         require(f"position for the new key {key}", position not in written, "unused", position)
         written[position] = "log", data
 
@@ -156,6 +159,12 @@ async def order(trial: StoreTrial) -> None:
         require(
             f"stored_ms of record {record.position}", holds, "Unix milliseconds", record.stored_ms
         )
+
+    if any(
+        key_of(record) != keys[record.position] for record in records if record.position in keys
+    ):
+        what = "a record shows the key of its append neither as its tag nor as its key"
+        trial.warn(what, "set Record.key, or history --replay confirms no answer")
 
     for start in trial.rng.sample(range(1, len(followed[0]) - 3), 3):
         for after in place_of(records[start - 1]), Place(start):
