@@ -253,7 +253,7 @@ class Past:
         if not isinstance(self._history, OnServers) or last.index == beginning.log_id.index:
             return []
         end = LogPosition(last.index + _LATER_ENTRIES, last.time_ms + _VOTE_MS)
-        return self._history.testimonies(beginning.log_id, beginning.version, end)
+        return self._history.testimonies(beginning.log_id, end)
 
     def ask(
         self, log_range: LogRange, query: bytes, report: Report

@@ -15,7 +15,6 @@ import click
 
 from dengine_sm._base.system.first_process import is_default
 from dengine_sm._base.system.termination import is_main_thread
-from dengine_sm.contract import Survives
 from dengine_sm.plugins._loader.source import MachineSource
 
 _GRACE_S = 5.0
@@ -28,10 +27,7 @@ _SIGNALLED = 128
 
 @contextmanager
 def second_state(source: MachineSource) -> Iterator[None]:
-    """Announce a second state on a server, and let SIGTERM and SIGHUP run the block's clean-up.
-
-    A state in memory needs no clean-up, so these signals then end the process at once.
-    """
+    """Announce a second state on a server, and let SIGTERM and SIGHUP run the block's clean-up."""
     if source.destroys:
         click.echo(
             f"note: {source.name!r} keeps its state on a server. The replay builds a second state "
@@ -39,11 +35,10 @@ def second_state(source: MachineSource) -> Iterator[None]:
             err=True,
         )
 
-    is_stored = source.destroys or source.survives is not Survives.NOTHING
     handler = _Exit()
     with ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):
-            if is_stored and is_main_thread() and is_default(signal.getsignal(number)):
+            if is_main_thread() and is_default(signal.getsignal(number)):
                 stack.callback(signal.signal, number, signal.signal(number, handler))
         yield
 

@@ -1,9 +1,11 @@
 """Lets the hosts of a custom machine compare their answers through the shared log.
 
-Once a second, a host appends a checksum of its new answers, unless another host has appended an
-equal checksum. Every other host, and every later replay, compares it with its own answers. A
-difference ends a replay (`node/_replay_guard.py`), and makes running hosts vote
-(`node/_disputes.py`).
+Once a second, a host appends a checksum of its new answers. Every other host, and every later
+replay, compares it with its own answers. A difference ends a replay (`node/_replay_guard.py`), and
+makes running hosts vote (`node/_disputes.py`).
+
+A host skips a checksum that another host has appended, unless its own callers have got some of
+those answers. Only its own checksum tells `history --replay` what they have got.
 """
 
 from __future__ import annotations
@@ -69,6 +71,8 @@ class AnswerExchange:
         there, the log already has equal checksums from this host or another, or a purge has erased
         the entries.
         """
+        self._equal_to = 0
+        """The log index up to which the checksums that this node has heard equal its answers."""
         self._in_touch_s: float | None = None
         """The monotonic time at which `run` was called, or `_tell` has last ended without an error.
         It is None for a node that appends no checksums, and only compares them.
@@ -97,16 +101,16 @@ class AnswerExchange:
             self.has_dispute.set()
 
     def _note(self, told: Told, is_equal: bool) -> None:
-        """Keep a checksum that differs; this node need not append one that agrees."""
+        """Keep a checksum that differs; this node may skip one that agrees."""
         assert self._comparison is not None
         if not is_equal:
             self.differences.append(told)
             self.has_dispute.set()
-        elif told.first <= self._first_untold(self._comparison):
-            self._told_to = max(self._told_to, told.last)
+        elif told.first <= self._next_command(self._comparison, max(self._told_to, self._equal_to)):
+            self._equal_to = max(self._equal_to, told.last)
 
     def skip(self, index: int) -> None:
-        """Append no checksums up to a replayed entry, whose caller may have got another answer."""
+        """Append no checksums up to an entry, as one whose caller may have got another answer."""
         self._told_to = max(self._told_to, index)
 
     def forget(self) -> None:
@@ -179,7 +183,9 @@ class AnswerExchange:
                 # Catch up first, to learn whether a purge has erased these commands meanwhile.
                 await self._follower.read_barrier()
             is_wanted = self._untold() and (self._may_tell is None or await self._may_tell())
-            if is_wanted and (untold := self._untold()):
+            if not is_wanted:
+                self.skip(self._equal_to)
+            elif untold := self._untold():
                 with suppress(StoreFullError):
                     await self._appender.offer(pack_answers(untold))
                     self._told_to = max(self._told_to, untold[-1].last)
@@ -190,13 +196,18 @@ class AnswerExchange:
         # A host that is about to lose a vote must leave no checksums after the winners' snapshot.
         if (comparison := self._comparison) is None or self.differences or self.votes.undecided:
             return []
-        self._told_to = self._first_untold(comparison) - 1
+
+        has_own_callers = self._follower.decoder.appended_to > self._told_to
+        if not has_own_callers:
+            self.skip(self._equal_to)
+
+        self._told_to = self._next_command(comparison, self._told_to) - 1
         node = self._client.metadata.node
         marks = self._follower.decoder.marks
         return comparison.to_tell(node, self._told_to, marks)
 
-    def _first_untold(self, comparison: AnswerComparison) -> int:
-        return comparison.next_command(max(self._told_to, self._follower.decoder.erased_to))
+    def _next_command(self, comparison: AnswerComparison, after: int) -> int:
+        return comparison.next_command(max(after, self._follower.decoder.erased_to))
 
     async def erase(self, index: int) -> None:
         """For a purge, tell all hosts to append no checksums of their answers up to `index`."""

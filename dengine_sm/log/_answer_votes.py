@@ -1,6 +1,6 @@
 """Counts the votes by which hosts decide whose answers to a range of entries stay valid.
 
-A host skips a checksum of answers that another host has appended, so those checksums do not show a
+A host may skip a checksum of answers that another host has appended, so those checksums show no
 majority. After a difference, every live host therefore appends its checksum of that range, as a
 *vote*. The first vote also repeats the checksum from which it differs, whose host counts too.
 

@@ -547,7 +547,7 @@ def test_sigterm_ends_a_load_that_never_returns(directory, tmp_path):
 
     with stalled_tool(["verify", "--replay", *directory.flags("Stalling")], tmp_path) as tool:
         tool.terminate()
-        assert tool.wait(60) == -signal.SIGTERM
+        assert tool.wait(60) == 128 + signal.SIGTERM
 
 
 @pytest.mark.slow

@@ -47,9 +47,9 @@ class Log:
             )
             database.execute("UPDATE log SET last = last + 1")
 
-    def serve(self, *hosts, version="till/1", **flags):
+    def serve(self, *hosts):
         for host in hosts:
-            duty = pack_duty(host, Duty(version, "serves"), **flags)
+            duty = pack_duty(host, Duty("till/1", "serves"))
             self.append(host, "state", lambda _, duty=duty: duty)
 
     def execute(self, host, command=b"100"):
@@ -100,45 +100,31 @@ def test_a_host_that_only_followed_confirms_and_refuses_nothing(log):
     assert doubt in row["warning"]
 
 
-@pytest.mark.parametrize("duty", [{"version": "till/2"}, {"has_conversion": True}, None])
-def test_the_silence_of_a_node_without_a_vote_confirms_nothing(log, duty):
-    if duty:
-        log.serve("new", **duty)
-    log.execute("new")
-    log.report("a", RIGHT)
-    log.now_ms += 10_000
-    log.execute("new", b"")
-
-    assert log.answers("Till") == [("99", False)]
-
-
-@pytest.mark.parametrize("sign", ["a later checksum", "a later record"])
-def test_a_host_that_goes_on_without_a_vote_has_agreed(log, sign):
+@pytest.mark.parametrize("sign", ["a later checksum", "a later record", "a later vote"])
+def test_the_silence_of_a_host_that_goes_on_confirms_nothing(log, sign):
     log.execute("a")
     log.report("b", RIGHT)
-    log.serve("a")
-    assert log.answers("Till") == [("99", False)]
+    log.now_ms += 10_000
+    log.execute("c", b"1")
 
     if sign == "a later checksum":
-        log.execute("c", b"1")
         log.report("a", [b"99"])
+    elif sign == "a later vote":
+        log.vote("a", [b"99"], log.told("b", [b"other"]))
     else:
-        log.now_ms += 10_000
         log.serve("a")
 
-    assert log.answers("Till")[0] == ("99", True)
-    assert log.answers("Dearer", code=1) == []
+    assert log.answers("Till")[0] == ("99", False)
 
 
-def test_a_late_checksum_says_nothing_of_later_answers(log):
+def test_a_checksum_confirms_only_the_entries_of_its_own_host(log):
     log.execute("a", b"1")
-    log.execute("a", b"1")
-    late = log.told("a", [b"0"])
+    log.execute("b", b"1")
     log.execute("a")
-    log.report("b", [b"0", b"0", b"99"])
-    log.append("a", "state", lambda _: pack_answers([late]))
+    log.report("a", [b"0", b"0", b"99"])
 
-    assert log.answers("Till") == [("0", True), ("0", True), ("99", False)]
+    assert log.answers("Till") == [("0", True), ("0", False), ("99", True)]
+    assert log.answers("Dearer", code=1) == []
 
 
 def test_a_store_that_hides_the_keys_confirms_nothing(log):

@@ -27,12 +27,23 @@ async def test_equal_answers_are_told_once_and_an_idle_host_appends_nothing(host
     nodes = [await hosts.start(name) for name in "abc"]
 
     for command in b"5", b"refuse", b"", b"nothing", b"":
-        await nodes[1].propose(command)
+        await nodes[0].propose(command)
         await exchange(*nodes)
         await exchange(*nodes)
 
     assert hosts.told() == [(1, 1), (2, 2), (4, 4)]
     assert (differing(*nodes), await metric_of(nodes[0])) == ([False] * 3, 0)
+
+
+async def test_a_host_also_tells_the_answers_that_its_own_callers_have_got(hosts):
+    first, with_callers, idle = [await hosts.start(name) for name in "abc"]
+
+    await with_callers.propose(b"5")
+    await exchange(first, with_callers, idle)
+    await first.propose(b"5")
+    await exchange(first, with_callers, idle)
+
+    assert hosts.told() == [(1, 1), (1, 1), (2, 2)]
 
 
 async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
