@@ -33,7 +33,7 @@ from dengine_sm.conformance._harness.findings import STORE_CLAUSES
 from dengine_sm.conformance._log_store.subject import StoreSubject
 from dengine_sm.conformance._log_store.suite import CHECKS
 from dengine_sm.conformance._log_store.trial import StoreTrial, probe
-from dengine_sm.log.store import StoreUnavailableError
+from dengine_sm.log.store import Place, StoreUnavailableError
 
 LEAKING = """
 @attrs.frozen
@@ -201,6 +201,24 @@ def test_a_store_that_bypasses_the_proxy_fails(tmp_path, echo_port, monkeypatch)
 @pytest.mark.parametrize("clause", ["STORE-2", "STORE-7", "STORE-8"])
 def test_a_store_that_often_loses_answers_passes(clause, tmp_path):
     assert trial_of(Lossy, tmp_path).run(CHECKS[clause]) == []
+
+
+@pytest.mark.parametrize("shows_keys", [True, False])
+def test_a_store_that_hides_its_keys_gets_a_warning(tmp_path, shows_keys):
+    class Renumbers(Unsynced):
+        def bounds(self, after):
+            return super().bounds(Place(after.position))
+
+        async def read(self, after):
+            return [
+                record._replace(tag=record.position, key=record.tag if shows_keys else 0)
+                for record in await super().read(Place(after.position))
+            ]
+
+    trial = trial_of(Renumbers, tmp_path)
+
+    assert trial.run(CHECKS["STORE-1"]) == []
+    assert ("set Record.key" in str(trial.properties)) != shows_keys
 
 
 def test_an_unfinished_read_of_a_blob_may_fail(tmp_path):
