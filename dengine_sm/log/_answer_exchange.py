@@ -182,8 +182,8 @@ class AnswerExchange:
             if time.monotonic() > self._in_touch_s + _STALE_S and self._untold():
                 # Catch up first, to learn whether a purge has erased these commands meanwhile.
                 await self._follower.read_barrier()
-            is_wanted = self._untold() and (self._may_tell is None or await self._may_tell())
-            if not is_wanted:
+            may_tell = self._may_tell
+            if self._untold() and may_tell is not None and not await may_tell():
                 self.skip(self._equal_to)
             elif untold := self._untold():
                 with suppress(StoreFullError):

@@ -46,6 +46,27 @@ async def test_a_host_also_tells_the_answers_that_its_own_callers_have_got(hosts
     assert hosts.told() == [(1, 1), (1, 1), (2, 2)]
 
 
+async def test_a_vote_only_delays_the_checksum_of_a_hosts_own_callers(hosts):
+    first, with_callers = await hosts.start("a"), await hosts.start("b")
+    loser = await hosts.start("c", Picky)
+    waiting = core_of(with_callers).manager.exchange
+    await with_callers.propose(b"5")
+    await exchange(first)
+    await first.propose(b"-3")
+    await with_callers.wait_ready()
+    await loser.wait_ready()
+
+    await core_of(first).manager.exchange._tell()
+    await waiting.has_dispute.wait()
+    await waiting._tell()
+    with pytest.raises(StateDivergenceError):
+        await loser.wait_stopped()
+    await asyncio.sleep(5)
+    await exchange(with_callers)
+
+    assert [first_index for first_index, _ in hosts.told()].count(1) == 2
+
+
 async def test_a_host_tells_its_answers_by_itself(hosts, monkeypatch):
     monkeypatch.undo()  # so that the timers fire
     old, new = await hosts.start("old"), await hosts.start("new", Dearer)
