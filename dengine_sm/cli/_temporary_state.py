@@ -27,7 +27,10 @@ _SIGNALLED = 128
 
 @contextmanager
 def second_state(source: MachineSource) -> Iterator[None]:
-    """Announce a second state on a server, and let SIGTERM and SIGHUP run the block's clean-up."""
+    """Announce a second state on a server, and let SIGTERM and SIGHUP run the block's clean-up.
+
+    Like any handler in Python, this one waits for a call into C that holds the GIL.
+    """
     if source.destroys:
         click.echo(
             f"note: {source.name!r} keeps its state on a server. The replay builds a second state "

@@ -20,6 +20,7 @@ from support.urls import url as url
 
 from dengine_sm import connect
 from dengine_sm.log._answer_comparison import Told
+from dengine_sm.log._envelopes import Envelope, envelopes_in
 from dengine_sm.log._records import Duty, pack_answers, pack_commands, pack_duty, pack_votes
 
 pytestmark = pytest.mark.usefixtures("prompt_departures")
@@ -53,7 +54,8 @@ class Log:
             self.append(host, "state", lambda _, duty=duty: duty)
 
     def execute(self, host, command=b"100"):
-        self.append(host, "log", lambda key: pack_commands(key, (self.now_ms, 0), [command]))
+        fields = (self.now_ms, 0), [command], envelopes_in([command])
+        self.append(host, "log", lambda key: pack_commands(key, *fields))
         self.last += 1
 
     def told(self, host, answers):
@@ -125,6 +127,20 @@ def test_a_checksum_confirms_only_the_entries_of_its_own_host(log):
 
     assert log.answers("Till") == [("0", True), ("0", False), ("99", True)]
     assert log.answers("Dearer", code=1) == []
+
+
+@pytest.mark.parametrize(("retried_at", "is_confirmed"), [("a", True), ("b", False)])
+def test_an_answer_that_another_host_has_repeated_is_unconfirmed(log, retried_at, is_confirmed):
+    log.execute("a", Envelope.of(7, 0))
+    log.execute("a", b"1")
+    log.execute("a", Envelope.of(7, 1, b"100"))
+    log.execute("a", b"1")
+    log.report("a", [b"0", b"99", b"99"])
+    log.execute(retried_at, Envelope.of(7, 1, b"100"))
+
+    answers = [(row["answer"], row["confirmed"]) for row in log.rows("Till") if "answer" in row]
+
+    assert answers == [("0", True), ("99", is_confirmed), ("99", True)]
 
 
 def test_a_store_that_hides_the_keys_confirms_nothing(log):

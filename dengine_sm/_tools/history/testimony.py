@@ -5,21 +5,24 @@ record of commands names no host. But a process numbers all its records consecut
 key on, and its duties, checksums and votes have its name.
 
 A host's silence confirms nothing, because it may have been frozen or killed before it could object.
+A command that was retried at another host stays unconfirmed, since that host gave its own answer.
 """
 
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import attrs
 
+from dengine_sm.entries import EntryBlock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import Vote, winner_of
-from dengine_sm.log._records import RecordDecoder, author_of, key_of, unpack_commands
+from dengine_sm.log._envelopes import Envelope
+from dengine_sm.log._records import Committed, RecordDecoder, author_of, key_of, unpack_commands
 from dengine_sm.log.store import Record
 
 _COUNTER_BITS = 32
@@ -48,6 +51,14 @@ class _Word(NamedTuple):
     is_vote: bool
 
 
+class _Request(NamedTuple):
+    """The first entry with a session's latest command."""
+
+    sequence: int
+    log_index: int
+    process: _Process
+
+
 class Hearing:
     """Reads the records of a shared log, and then weighs its checksums.
 
@@ -63,6 +74,10 @@ class Hearing:
         """The log index before the first entry, and the last of each run that one process wrote."""
         self._appenders: list[_Process] = []
         """The process that has appended each run."""
+        self._requests: dict[int, _Request] = {}
+        """The latest command of each session."""
+        self._retried: list[int] = []
+        """The sorted log indexes of the commands that another process has appended again."""
 
         self._words: list[_Word] = []
         self._votes: list[Vote] = []
@@ -75,10 +90,14 @@ class Hearing:
         decoder = self._decoder
         before = decoder.position.index
         votes_before = len(self._votes)
-        decoder.read([record])
+        items = decoder.read([record])
 
         if decoder.position.index > before:
-            self._note_entries(self._process_of(record) if _has_its_key(record) else _Process())
+            process = self._process_of(record) if _has_its_key(record) else _Process()
+            self._note_entries(process)
+            for item in items:
+                if type(item) is Committed:
+                    self._note_retries(item.entries, process)
         elif node := author_of(record):
             process = self._process_of(record)
             process.node = node
@@ -94,6 +113,18 @@ class Hearing:
         else:
             self._bounds.append(last)
             self._appenders.append(process)
+
+    def _note_retries(self, entries: EntryBlock, process: _Process) -> None:
+        for log_index, payload in enumerate(entries.payloads, entries.first_index):
+            if type(payload) is not Envelope:
+                continue
+
+            session_id, sequence, _ = payload.unwrap()
+            first = self._requests.get(session_id)
+            if first is None or sequence > first.sequence:
+                self._requests[session_id] = _Request(sequence, log_index, process)
+            elif sequence == first.sequence and process is not first.process:
+                insort(self._retried, first.log_index)
 
     def _note_words(self, process: _Process, votes: list[Vote]) -> None:
         self._words += [_Word(told, process, is_vote=False) for told in self._heard]
@@ -127,7 +158,17 @@ class Hearing:
             process = self._appenders[run - 1]
             is_restarted = process.node == told.node and not word.is_vote
             if process is word.process or is_restarted:
-                yield entries
+                yield from filter(None, self._without_retried(entries))
+
+    def _without_retried(self, entries: range) -> Iterator[range]:
+        retried = self._retried
+        within = retried[bisect_left(retried, entries.start) : bisect_left(retried, entries.stop)]
+
+        start = entries.start
+        for log_index in within:
+            yield range(start, log_index)
+            start = log_index + 1
+        yield range(start, entries.stop)
 
 
 class _Verdicts:
