@@ -22,7 +22,8 @@ from dengine_sm.entries import EntryBlock
 from dengine_sm.log._answer_comparison import Told
 from dengine_sm.log._answer_votes import Vote, winner_of
 from dengine_sm.log._envelopes import Envelope
-from dengine_sm.log._records import Committed, RecordDecoder, author_of, key_of, unpack_commands
+from dengine_sm.log._records import RecordDecoder, author_of, key_of, unpack_commands
+from dengine_sm.log.contract import Committed
 from dengine_sm.log.store import Record
 
 _COUNTER_BITS = 32
