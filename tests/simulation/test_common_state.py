@@ -320,16 +320,33 @@ async def slip_in_a_command(cluster, count):
     new, *old_hosts = await hosts_to_upgrade(cluster, count + 1)
     is_sent = asyncio.Event()
     may_arrive = False
+    is_on_its_way = False
     append = new.store.append
+    read = new.store.read
 
     async def append_late(key, kind, data, after):
-        if is_version_entry(kind, data):
-            cluster.loop.call_soon_threadsafe(is_sent.set)
-            while not may_arrive:
-                await asyncio.sleep(0.01)
-        return await append(key, kind, data, after)
+        nonlocal is_on_its_way
+        if not is_version_entry(kind, data):
+            return await append(key, kind, data, after)
+
+        is_on_its_way = True
+        cluster.loop.call_soon_threadsafe(is_sent.set)
+        while not may_arrive:
+            await asyncio.sleep(0.01)
+        try:
+            return await append(key, kind, data, after)
+        finally:
+            is_on_its_way = False
+
+    async def read_late(after):
+        # A new host that read the command while the log had no version entry would be refused.
+        records = await read(after)
+        while is_on_its_way:
+            await asyncio.sleep(0.01)
+        return records
 
     new.store.append = append_late
+    new.store.read = read_late
     starting = asyncio.create_task(new.start())
     await is_sent.wait()
 
