@@ -26,7 +26,7 @@ from dengine_sm.cli._history_commands import (
     shortened,
 )
 from dengine_sm.cli._history_options import explain_end, explain_range, moment_before
-from dengine_sm.cli._output import print_json, progress_display
+from dengine_sm.cli._output import print_json, print_note, progress_display
 from dengine_sm.cli._past import (
     QUERIES_ARE_UNCONFIRMED,
     doubts_of,
@@ -91,7 +91,7 @@ class Listing:
             answer, findings = past.trace(log_range, self.query, on_step, report)
 
         if self._has_more:
-            _note(f"these are the newest {self.limit} entries that match; --limit 0 lists all")
+            print_note(f"these are the newest {self.limit} entries that match; --limit 0 lists all")
         doubts = doubts_of(findings)
         while self._newest:
             step, is_confirmed = self._newest.popleft()
@@ -102,7 +102,7 @@ class Listing:
             self._explain_nothing(answer)
 
         caveat = "" if self.query is None else f"; {QUERIES_ARE_UNCONFIRMED}"
-        _note(summary_of(findings) + caveat)
+        print_note(summary_of(findings) + caveat)
         warn([*doubts, *gaps_of(findings, log_range)])
 
     @property
@@ -114,7 +114,7 @@ class Listing:
         explain_range(log_range, self.since, self.until)
         is_moved = log_range.first.index == log_range.snapshot_index != log_range.oldest.index
         if is_moved and log_range.first != log_range.last and self._was_asked_for(log_range.first):
-            _note(
+            print_note(
                 f"the replay begins after {log_range.first.shown(self._zone)}, because this code "
                 "does not have the rules of the earlier version"
             )
@@ -125,11 +125,13 @@ class Listing:
 
     def _explain_nothing(self, answer: Answer) -> None:
         if self.query is None:
-            _note("no entry matches")
+            print_note("no entry matches")
         elif isinstance(answer, str):  # the machine has refused the query in every state
             raise QueryError(answer)
         else:
-            _note(printable(f"no entry changes the answer: {shortened(masked_text(answer)[0])}"))
+            print_note(
+                printable(f"no entry changes the answer: {shortened(masked_text(answer)[0])}")
+            )
 
     def _is_wanted(self, step: Step) -> bool:
         if step.log_index <= self._printed_to:
@@ -156,10 +158,6 @@ class Listing:
         for line in [*_lines(facts, is_confirmed)] or [""]:
             click.echo(f"{start}  {printable(line)}".rstrip())
             start = " " * len(start)
-
-
-def _note(text: str) -> None:
-    click.echo(text, err=True)
 
 
 def _facts_of(step: Step, is_confirmed: bool) -> Json:

@@ -43,6 +43,11 @@ def json_fields(**fields: bytes) -> dict[str, Any]:
     return out
 
 
+def print_note(text: str) -> None:
+    """Print a line to standard error, which keeps it out of a command's result."""
+    click.echo(text, err=True)
+
+
 def print_json(value: Any) -> None:
     """Print one line of JSON, flushed so that a reader of a pipe sees it."""
     click.echo(dumps(value, default=str))
