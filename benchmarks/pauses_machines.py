@@ -69,7 +69,7 @@ class Records(Rows):
 
 
 class ForkableRecords(Records):
-    """The same objects, which a child saves."""
+    """A dict of small objects, which a forked child saves."""
 
     has_forkable_state = True
 

@@ -81,7 +81,7 @@ class Applied(NamedTuple):
     stored: EntryBlock
     """The entries as the log has them."""
     entries: EntryBlock
-    """The same entries as the machine has got them; a retry has no command here."""
+    """The entries as they were passed to the machine, in which a retry has no command."""
     verdicts: list[Verdict]
     results: list[ApplyResult]
     """If the machine has raised, these end before the entry at which it did so, or earlier."""
